@@ -13,6 +13,7 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi import output
+from gala_mpi.cli.arguments import read_flags
 from gala_mpi.cli.train_options import DryRunOptions, TrainOptions
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.kinds.registry import kind_of
@@ -25,14 +26,18 @@ from gala_mpi.gossip.topology.relay_groups import relay_group_of
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.outcome import counted_steps
-from gala_mpi.settings import TrainConfig, arguments, settings
+from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.derive import for_ranks
+from gala_mpi.settings.files import SETTINGS
+from gala_mpi.settings.marks import STORED
 from gala_mpi.settings.policy import MLP, NETWORKS
+from gala_mpi.settings.schema import as_text, flat_values
 from gala_mpi.train.auto.choice import OpenChoice, read_or_open
 from gala_mpi.train.machine.libraries import launch
 from gala_mpi.train.settings.defaults import FEW_INPUTS, for_spaces
 from gala_mpi.train.settings.resolve import Resolution
-from gala_mpi.train.settings.scaling import budget_warning, describe, for_ranks, ranks_that_count
+from gala_mpi.train.settings.scaling import budget_warning, describe, ranks_that_count
 from gala_mpi.train.settings.surprises import ignored
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
@@ -42,7 +47,7 @@ def report(args: list[str]) -> str:
     """What the command prints. Raises UsageError for settings that the run would refuse."""
     # A user's module may import MPI, and would get a __pycache__.
     mpi4py.rc.initialize, sys.dont_write_bytecode = False, True
-    given = arguments.read(TrainOptions, "train", args)
+    given = read_flags(TrainOptions, "train", args)
     size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
     output.log_as(0, size)
     read = read_or_open(given, size, dry=True)
@@ -104,11 +109,13 @@ def _read_spaces(found: Resolution, ranks: int, done: int) -> int:
         spec = spec_for(config.learner.algorithm)
         spec.check_spaces(config, one.observations, one.actions)
         now.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
-        now.derive(for_spaces(config, one.observations, one.actions), "derived from the spaces")
+        now.assign_changes(for_spaces(config, one.observations, one.actions), "derived from the spaces")
         if config.environment.action_masks is None and not one.actions.choices:
             # For discrete actions only a reset tells.
-            now.take({"action_masks": False}, "derived from the spaces")
-        now.derive(for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents")
+            now.assign({"action_masks": False}, "derived from the spaces")
+        now.assign_changes(
+            for_ranks(now.config, ranks, one.agents), f"derived from batch_steps, for {one.agents} agents"
+        )
         spaces = Spaces.of(one)
         if spec.records_transitions(config):
             # It imports torch.
@@ -129,7 +136,7 @@ def _assume_spaces(found: Resolution) -> None:
         observed, described = Box(0, 255, (84, 84, 3), np.uint8), "images"
     learner = for_spaces(config, Observations.of(observed), Actions.of(vector)).learner
     undecided = config.learner.from_spaces
-    found.settings.derive(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
+    found.settings.assign_changes(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
     found.notes.append(
         f"no simulator was started: this assumes one agent, {described} and continuous actions; "
         f"other spaces may change {', '.join(undecided)}"
@@ -141,11 +148,13 @@ def _table(found: Resolution, ranks: int) -> list[str]:
     idle = ignored(config, ranks)
     for title, section in vars(config).items():
         lines.append(f"[{title}]")
-        for name, value in settings.values(section).items():
+        for name, value in flat_values(section).items():
+            if SETTINGS[name].mark == STORED:
+                continue
             source = found.settings.sources[name] + ", until the spaces choose" * (name in config.learner.from_spaces)
             if name in idle and value not in (None, ()) and value is not False:
                 source += f"; ignored because {idle[name]}"
-            lines.append(f"{name:24}  {settings.as_text(value) or '-':20}  {source}")
+            lines.append(f"{name:24}  {as_text(value) or '-':20}  {source}")
         lines.append("")
     return lines
 

@@ -89,19 +89,19 @@ def overview() -> str:
 
 def help_text(name: str, args: list[str]) -> str:
     """Return what `gala-mpi NAME --help` prints. Raises UsageError."""
-    from gala_mpi.settings import arguments
+    from gala_mpi.cli import arguments
 
     command = COMMANDS[name]
     module = command.load()
     # The defaults of train depend on the other arguments.
     if name == "train" or not command.options:
         return str(module.help_text(args))
-    return arguments.help_text(getattr(module, command.options), name, module.HELP)
+    return arguments.format_help(getattr(module, command.options), name, module.HELP)
 
 
 def parse_options(name: str, args: list[str]) -> Any:
     """Return the dataclass of a command's options, as `args` give them. Raises UsageError."""
-    from gala_mpi.settings import arguments
+    from gala_mpi.cli import arguments
 
     command = COMMANDS[name]
     if not command.options:

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
+from gala_mpi.cli.arguments import peek_flags
 from gala_mpi.cli.job import refuse
 from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.settings import TrainConfig, arguments
+from gala_mpi.settings import EnvironmentConfig
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -38,9 +39,9 @@ def on_learners(
 
 
 def _for_solver(args: list[str]) -> list[str]:
-    """The arguments with the solver as the environment."""
-    given = arguments.split(TrainConfig, args)[0]
-    if "env_command" in given or given.get("env", [SOLVER]) != [SOLVER]:
+    """Name the solver as the environment. Raises ConfigError if `args` name another."""
+    given = peek_flags(EnvironmentConfig, args)
+    if "env_command" in given or given.get("env", SOLVER) != SOLVER:
         reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
         raise ConfigError.because("env_command" if "env_command" in given else "env", reason)
     return ["--env", SOLVER, *args]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gala_mpi.cli.arguments import read_flags
 from gala_mpi.cli.train_options import TrainOptions
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
-from gala_mpi.settings import TrainConfig, arguments
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.auto.choice import read_or_open
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.launch import Launch
@@ -26,7 +27,7 @@ __all__ = ["check", "flags", "parse", "run"]
 
 def flags(args: list[str]) -> dict[str, Any]:
     """The settings that `args` give, by name. Raises UsageError."""
-    given = arguments.read(TrainOptions, "train", args)
+    given = read_flags(TrainOptions, "train", args)
     if given.pop("ranks", None) is not None:
         raise ConfigError.because("ranks", "it needs --dry-run; start a job of N ranks with mpirun -n N")
     given.pop("dry_run", None)

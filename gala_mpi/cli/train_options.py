@@ -1,20 +1,23 @@
-"""What `gala-mpi train` can be told, and its short and its full help. Local."""
+"""The options of `gala-mpi train`, and its short and its full help."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
-from gala_mpi.envs.kinds.registry import kind_named_by
-from gala_mpi.settings import TrainConfig, arguments, settings
-from gala_mpi.settings.algorithms import ALGORITHMS, AUTO, default_preset, spec_for
-from gala_mpi.settings.files import load_preset
+from gala_mpi.cli.arguments import format_help, peek_flags
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import ALGORITHMS, AUTO, foreign_settings, spec_for
+from gala_mpi.settings.environment import named_environment
+from gala_mpi.settings.files import default_preset, load_preset
+from gala_mpi.settings.marks import STORED
 from gala_mpi.settings.ranges import at_least
+from gala_mpi.settings.resolve import with_file
+from gala_mpi.settings.schema import as_text, flag_name, flat_values, list_settings
 from gala_mpi.settings.sections import DERIVED_FROM
-from gala_mpi.train.settings.resolve import with_file
 
-EXAMPLES = """Train a policy, on one process or on all ranks of mpirun.
+HELP = """Train a policy, on one process or on all ranks of mpirun.
 
   gala-mpi train --env CartPole-v1 --total-steps 100k
   mpirun -n 8 gala-mpi train --env task.toml --out runs/plant
@@ -30,7 +33,7 @@ COMMON = {
         "--env-command": "The command of a solver in C, C++ or Fortran.",
         "--wrapper": "A wrapper, as module:callable. Repeatable.",
         "--base-controller": "Learn a correction to this module:function.",
-        "--max-episode-steps": "Truncate episodes after so many steps.",
+        "--max-episode-steps": "Truncate episodes after this number of steps.",
         "--simulators": "Environment instances of each rank.",
         "--total-simulators": "Environment instances of all ranks together.",
         "--workers": "Processes that step a rank's simulators.",
@@ -39,7 +42,7 @@ COMMON = {
     "run": {
         "--out": "Folder of the run; by default a new one in runs/.",
         "--total-steps": "Steps of all ranks together, such as 500k or 10M.",
-        "--time-limit-s": "End after so many seconds.",
+        "--time-limit-s": "End after this number of seconds.",
         "--stop-at-return": "End once the mean return reaches this.",
         "--eval-every": "Steps between two evaluations.",
         "--resume": "Continue this run, on any number of ranks.",
@@ -55,7 +58,7 @@ COMMON = {
         "--learning-rate": "Base learning rate.",
         "--gamma": "Discount factor.",
         "--hidden": "Widths of the hidden layers.",
-        "--history": "Show the policy so many past steps too.",
+        "--history": "Show the policy this number of past steps too.",
         "--core": "A recurrent layer, for memory.",
         "--exchange": "How ranks share what they learn.",
     },
@@ -83,55 +86,53 @@ class TrainOptions(TrainConfig):
 
 
 def help_text(args: list[str]) -> str:
-    """What --help or --help-all prints, with the defaults of the preset that `args` imply. Raises UsageError."""
-    texts, hints = arguments.split(TrainOptions, args)[0], settings.hints(TrainOptions)
-    given = {name: arguments.converted(name, hints[name], words) for name, words in texts.items() if words}
-    about, shown = defaults(with_file(given))
-    found = settings.sections(TrainOptions, shown)
-    if "--help-all" not in args:
-        known = {one.name.partition(",")[0]: one for section in found for one in section.settings}
-        found = [
-            settings.Section(title, "", tuple(replace(known[flag], name=flag, meaning=said[flag]) for flag in said))
-            for title, said in COMMON.items()
-        ]
-        about += f"\nThese are the common options; --help-all lists all {len(known)}."
-    return settings.help_text("train", f"{EXAMPLES}\n\n{about}", found)
+    """Return what --help or --help-all prints, with the defaults that the other `args` imply. Raises UsageError."""
+    about, texts = defaults(with_file(peek_flags(TrainOptions, args)))
+    if "--help-all" in args:
+        return format_help(TrainOptions, "train", f"{HELP}\n\n{about}", defaults=texts)
+    count = sum(setting.mark != STORED for setting in list_settings(TrainOptions).values())
+    about += f"\nThese are the common options; --help-all lists all {count}."
+    return format_help(TrainOptions, "train", f"{HELP}\n\n{about}", defaults=texts, selection=COMMON)
 
 
 def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
-    """Whose defaults apply beside the `given` settings, and each of them as text."""
+    """Return a sentence on whose defaults apply beside the `given` settings, and each default as text."""
     algorithm = given.get("algorithm")
-    if algorithm == AUTO or (algorithm is None and "preset" not in given and kind_named_by(given).chooses_algorithm):
-        about, shown = defaults({**given, "algorithm": "ppo"})
+    is_default_auto = algorithm is None and "preset" not in given and named_environment(given).chooses_algorithm
+    if algorithm == AUTO or is_default_auto:
+        about, texts = defaults({**given, "algorithm": "ppo"})
         about += "\nIf auto chooses another algorithm, its preset applies; --dry-run shows that."
-        return about, shown | {"algorithm": AUTO, "total_steps": "from the time of a step"}
-    if given.keys() & {"preset", "env", "env_command"} or default_preset({**given, "env": ""}) == default_preset(given):
-        preset = given.get("preset") or default_preset(given)
-        others = {} if "preset" in given else _of_other_algorithms(preset, given)
-        return f"The defaults are those of the preset {preset}.", _defaults_of(preset) | others
-    general, games = default_preset({**given, "env": ""}), default_preset(given)
-    shown, of_games = _defaults_of(general), _defaults_of(games)
-    shown = {
+        return about, texts | {"algorithm": AUTO, "total_steps": "from the time of a step"}
+    if "preset" in given:
+        return f"The defaults are those of the preset {given['preset']}.", _preset_defaults(given["preset"])
+    preset = default_preset(given)
+    general = default_preset({**given, "env": ""})
+    if given.keys() & {"env", "env_command"} or preset == general:
+        texts = _preset_defaults(preset) | _foreign_defaults(preset, given)
+        return f"The defaults are those of the preset {preset}.", texts
+    # No environment is named, and the default one is a game.
+    of_games = _preset_defaults(preset)
+    texts = {
         name: text if text == of_games[name] else f"{text or 'None'}; Atari: {of_games[name] or 'None'}"
-        for name, text in shown.items()
+        for name, text in _preset_defaults(general).items()
     }
-    about = f"The defaults are those of the preset {general}, or of {games} for Atari and MinAtar."
+    about = f"The defaults are those of the preset {general}, or of {preset} for Atari and MinAtar."
     about += "\nFor those of SAC, add --algorithm sac."
-    return about, shown | {"env": of_games["env"]} | _of_other_algorithms(general, given)
+    return about, texts | {"env": of_games["env"]} | _foreign_defaults(general, given)
 
 
-def _of_other_algorithms(preset: str, given: Mapping[str, Any]) -> dict[str, str]:
-    """The settings that this preset's algorithm does not have, as the first that has them would take them."""
-    own = spec_for(given.get("algorithm") or load_preset(preset).learner.algorithm).settings
-    found: dict[str, str] = {}
-    for algorithm in ALGORITHMS:
-        theirs = _defaults_of(default_preset({"env": "", **given, "algorithm": algorithm}))
-        found = {name: theirs[name] for name in spec_for(algorithm).settings if name not in own} | found
-    return found
+def _foreign_defaults(preset: str, given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the defaults of the settings that the preset's algorithm lacks, from the first algorithm that has them."""
+    foreign = foreign_settings(given.get("algorithm") or load_preset(preset).learner.algorithm)
+    texts: dict[str, str] = {}
+    for algorithm in reversed(ALGORITHMS):
+        theirs = _preset_defaults(default_preset({"env": "", **given, "algorithm": algorithm}))
+        texts |= {name: theirs[name] for name in spec_for(algorithm).settings if name in foreign}
+    return texts
 
 
-def _defaults_of(preset: str) -> dict[str, str]:
-    values = settings.values(load_preset(preset))
-    values |= {name: f"from --{by.replace('_', '-')}" for name, by in DERIVED_FROM.items() if values[by]}
+def _preset_defaults(preset: str) -> dict[str, str]:
+    values = flat_values(load_preset(preset))
+    values |= {name: f"from {flag_name(total)}" for name, total in DERIVED_FROM.items() if values[total]}
     values |= dict.fromkeys(values["from_spaces"], "from the spaces")
-    return {name: settings.as_text(value) for name, value in values.items()}
+    return {name: as_text(value) for name, value in values.items()}

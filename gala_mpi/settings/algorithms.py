@@ -356,8 +356,3 @@ def batch_rows(config: Sections, ranks: int) -> int:
     """Return the number of transitions in one rank's gradient step, when the learning `ranks` divide the batch."""
     batch = config.learner.replay_batch
     return min(batch, BLOCK_ROWS * math.ceil(batch / config.sharing(ranks) / BLOCK_ROWS))
-
-
-def default_preset(given: Mapping[str, Any]) -> str:
-    """Name the built-in preset for the algorithm and the environment among the `given` settings."""
-    return str(spec_for(given.get("algorithm", "ppo")).default_preset(given))

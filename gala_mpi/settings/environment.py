@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,10 +20,9 @@ def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
-def check_named_once(env: str | None, env_command: str | None) -> None:
-    """Raise ConfigError if the user has given both a command and the name of another environment."""
-    if env_command and env not in (None, "solver"):
-        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+def named_environment(values: Mapping[str, Any]) -> EnvironmentConfig:
+    """Return the environment that some settings name, with defaults for all that do not identify it."""
+    return EnvironmentConfig(**{name: values[name] for name in ("env", "env_command", "wrapper") if name in values})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,6 +190,22 @@ class EnvironmentConfig:
     def is_task_file(self) -> bool:
         """Whether `env` is the path of a task file, whose plant is native code."""
         return self.env.lower().endswith(".toml")
+
+    @property
+    def chooses_algorithm(self) -> bool:
+        """Whether --algorithm is auto by default: the steps of a solver or a plant may take any time."""
+        return self.env == "solver" or self.is_task_file
+
+    @property
+    def tuned_presets(self) -> tuple[str, ...]:
+        """The built-in presets that were tuned for this environment. An algorithm takes the first that is its own."""
+        if self.env.startswith("ALE/"):
+            return "atari", "gala-atari", "atari-ppo"
+        if self.env.startswith("MinAtar/"):
+            # A wrapper may give observations of several parts, which the centred gradients of `atari` do not serve.
+            return ("gala-atari", "minatar-long") if self.wrapper else ("atari", "gala-atari", "minatar-long")
+        # The older ids of Atari games get the presets that suit frames with any preprocessing.
+        return ("gala-atari", "atari-ppo") if self.env.startswith("ale_py:") or "NoFrameskip-" in self.env else ()
 
     @property
     def code(self) -> list[tuple[str, str]]:

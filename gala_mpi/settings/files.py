@@ -1,39 +1,50 @@
-"""Configurations as TOML files: presets, and what a run was started with. What cannot be used raises ConfigError."""
+"""Settings as TOML files: the built-in presets, a user's own, and the config.toml of a run."""
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
-import re
-import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from importlib import resources
 from pathlib import Path
-from typing import Any, get_origin
+from typing import Any
+
+import tomli_w
 
 from gala_mpi.errors import ConfigError, abridged, at_home, reaching
-from gala_mpi.runs.upgrade import is_complete, upgrade_config
-from gala_mpi.settings import TrainConfig, settings, spellings
-from gala_mpi.settings.algorithms import default_preset
+from gala_mpi.formats import check_format
+from gala_mpi.settings import spellings
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.config import TrainConfig
+from gala_mpi.settings.environment import named_environment
 from gala_mpi.settings.keywords import unquoted
+from gala_mpi.settings.marks import STORED
+from gala_mpi.settings.schema import build, list_settings, section_classes
 from gala_mpi.settings.sourced import DEFAULT, Sourced
 from gala_mpi.settings.spellings import preset_names as preset_names
+from gala_mpi.settings.upgrade import CONFIG_FORMAT, REMOVED, upgrade_settings
 from gala_mpi.text_files import excerpt, read_text
+from gala_mpi.validation import parse_toml as parse_toml
 
-# Of the settings that a run stores, and of a preset with its comments.
-CONFIG_BYTES, PRESET_BYTES = 2**14, 2**18
-DEEPEST = 32
-TOO_DEEP = f"keys or values are nested more than {DEEPEST} levels deep"
-# tomllib needs time and memory of the square of a dotted key's length, so such a key must not reach it.
-DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{DEEPEST}}}""")
+# The largest size of the settings that a run stores, and of a preset with its comments.
+CONFIG_BYTES = 2**14
+PRESET_BYTES = 2**18
+CONFIG_HEADER = "# The effective configuration of this run; `--preset` reads it."
+# Every run stores these. Together they identify a run's configuration whose header was removed.
+ALWAYS_STORED = {
+    "run": {"budget", "device", "profile"},
+    "environment": {"max_frames", "simulator_timeout_s"},
+    "record": {"flush_every_s", "sketch_dimension", "keep_checkpoints"},
+}
 COMMAND_LINE_ONLY = ("preset", "resume", "out")
-KINDS = {int: 'a whole number such as 1000, 1e6 or "10M"', float: "a number", bool: "true or false", str: "a string"}
-SECTIONS = settings.nested(TrainConfig)
-HOMES = {name: title for title, section in vars(TrainConfig()).items() for name in settings.values(section)}
+# These belong to one start of a run alone, and are not stored.
+LEFT_OUT = (*COMMAND_LINE_ONLY, "time_limit_s")
+SETTINGS = list_settings(TrainConfig)
+SECTIONS = section_classes(TrainConfig)
+SYNTAX_HINT = 'write each key once, with a value such as 0.5, true, "adam", "10M" or [64, 64]'
 
 
-class _Float(float):
+class _WrittenFloat(float):
     """A float that prints as it was written, so that an integer setting reads it as the command line does."""
 
     def __init__(self, text: str) -> None:
@@ -45,68 +56,89 @@ class _Float(float):
 
 @dataclasses.dataclass(frozen=True)
 class Preset:
-    """The `values` in a file, and the built-in preset that it `extends`.
+    """The content of a preset.
 
-    A `complete` one, such as a run's own configuration, stands on no other. The values of any other act as flags do.
+    Attributes:
+        name: The name of a built-in preset, or the path of a file.
+        values: Its settings by name.
+        extends: The built-in preset that it names as its base.
+        is_complete: Whether it is a built-in preset or a run's configuration. The values of any other act as flags.
     """
 
     name: str
     values: dict[str, Any]
     extends: str | None
-    complete: bool
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the algorithm and the environment are still to select the preset beneath it."""
-        return not (self.extends or self.complete)
-
-    def closed(self, given: Mapping[str, Any]) -> Preset:
-        """Put an open file on the preset that its values select, with the `given` settings over them."""
-        if not self.is_open:
-            return self
-        return dataclasses.replace(self, extends=default_preset({**self.values, **given}))
-
-    @property
-    def built_in(self) -> str | None:
-        """The built-in preset that this is, or extends."""
-        return self.name if self.name in preset_names() else self.extends
-
-    def beneath(self) -> Sourced:
-        """Its settings, but for those that a user's file puts over a built-in preset."""
-        found = read_preset(self.extends).beneath() if self.extends else Sourced()
-        if not self.extends:
-            found.take(self.values, f"preset {self.name}")
-        elif self.name == self.built_in:
-            found.choose(self.values, f"preset {self.name}", built_in=True)
-            found.chosen.clear()
-        found.take({"preset": self.name}, DEFAULT)
-        return found
-
-    def put_over(self, found: Sourced) -> None:
-        """Add the settings that `beneath` leaves out. They act as their flags would."""
-        if self.built_in not in (None, self.name):
-            found.choose(self.values, f"preset {self.name}", built_in=True)
+    is_complete: bool
 
 
 def load_preset(preset: str) -> TrainConfig:
-    """The configuration that a preset's name, or the path of a TOML file, stands for."""
+    """Return the configuration of a built-in preset, or of the TOML file at this path. Raises ConfigError."""
     file = read_preset(preset)
     # The caller may name the environment later, so it must not be taken for an Atari game.
-    file = file.closed({"env": file.values.get("env", "")})
-    file.put_over(found := file.beneath())
-    return found.config
+    settings = preset_settings(file, {"env": "", **file.values})
+    if not file.is_complete:
+        settings.override(file.values, f"preset {file.name}")
+    return settings.config
+
+
+def preset_settings(preset: Preset | None, given: Mapping[str, Any]) -> Sourced:
+    """Return the settings that a run starts from: a complete `preset`, or else the built-in one beneath it.
+
+    If no built-in preset is named, the `given` settings select one. Raises ConfigError.
+    """
+    if preset is not None and preset.is_complete:
+        base = preset
+    else:
+        base = read_preset((preset and preset.extends) or default_preset(given))
+    settings = Sourced()
+    if base.extends:
+        parent = read_preset(base.extends)
+        settings.assign(parent.values, f"preset {parent.name}")
+        settings.override(base.values, f"preset {base.name}")
+    else:
+        settings.assign(base.values, f"preset {base.name}")
+    settings.assign({"preset": (preset or base).name}, DEFAULT)
+    settings.fixed = set() if base.name in preset_names() else set(settings.values)
+    return settings
+
+
+def default_preset(given: Mapping[str, Any]) -> str:
+    """Name the built-in preset for the `given` settings: one tuned for the environment, or the algorithm's own."""
+    spec = spec_for(given.get("algorithm", "ppo"))
+    network = given.get("network", "auto")
+    can_centre = network != "impala" and ":" not in network and given.get("core", "none") == "none"
+    for name in named_environment(given).tuned_presets:
+        learner = load_preset(name).learner
+        is_own = given.get("algorithm", learner.algorithm) == learner.algorithm
+        if is_own and (can_centre or not learner.centre_gradients):
+            return name
+    return spec.preset
 
 
 def read_preset(preset: str) -> Preset:
-    """What the built-in preset of this name, or the TOML file at this path, says."""
+    """Read the built-in preset of this name, or the TOML file at this path. Raises ConfigError."""
     preset = spellings.choice(preset, preset_names())
     if preset not in preset_names():
-        return _read(_text_of(preset), "preset", preset)
+        return _parse(_read_file(preset), "preset", preset)
     text = (resources.files("gala_mpi.settings") / "presets" / f"{preset}.toml").read_text("utf-8")
-    return dataclasses.replace(_read(text, "preset", preset), complete=True)
+    return dataclasses.replace(_parse(text, "preset", preset), is_complete=True)
 
 
-def _text_of(preset: str) -> str:
+def read_config(text: str, option: str, value: str) -> TrainConfig:
+    """Parse the configuration that a run has stored. A ConfigError names the `option` and `value` that led to it."""
+    return build(TrainConfig, _parse(text, option, value, is_stored=True).values)
+
+
+def as_toml(config: TrainConfig) -> str:
+    """Format a configuration as the config.toml of a run, which also serves as a preset."""
+    sections = {
+        title: {name: value for name, value in values.items() if value is not None and name not in LEFT_OUT}
+        for title, values in config.as_dict().items()
+    }
+    return f"{CONFIG_HEADER}\n{tomli_w.dumps({'format': CONFIG_FORMAT, **sections})}"
+
+
+def _read_file(preset: str) -> str:
     path = at_home("preset", Path(preset))
     with reaching("preset", preset):
         if path.suffix.lower() == ".toml" and not path.exists():
@@ -119,69 +151,30 @@ def _text_of(preset: str) -> str:
         raise ConfigError.because("preset", f"cannot read {preset!r}: {error}") from error
 
 
-def read_config(text: str, option: str, value: str) -> TrainConfig:
-    """The configuration in a TOML text that `option` led to with its `value`; ConfigError names these."""
-    return settings.build(TrainConfig, _read(text, option, value).values)
-
-
-def _read(text: str, option: str, name: str) -> Preset:
+def _parse(text: str, option: str, name: str, *, is_stored: bool = False) -> Preset:
     try:
-        tables = _parsed(text)
+        tables = _respell_keys(parse_toml(text, SYNTAX_HINT, _WrittenFloat), [*SECTIONS, "extends"])
+        tables |= {title: _respell_keys(table, SETTINGS) for title, table in tables.items() if isinstance(table, dict)}
+        version = check_format(tables.pop("format", 1), CONFIG_FORMAT)
         extends = tables.pop("extends", None)
-        if extends is not None:
-            extends = _single("extends", extends, preset_names())
-            if tables.get("format") == 1:
-                raise ValueError("format 1 has no extends; delete one of the two")
-        complete = is_complete(tables, text)
-        values = _values(upgrade_config(tables, complete=complete))
-    except ValueError as error:
-        raise ConfigError.because(option, f"{abridged(repr(name))}: {abridged(str(error))}") from error
-    return Preset(name, values, extends, complete)
+        if extends is not None and (extends := spellings.choice(str(extends), preset_names())) not in preset_names():
+            raise ValueError(f"extends must be {' or '.join(map(repr, preset_names()))}, not {excerpt(extends)!r}")
+        is_stored = is_stored or CONFIG_HEADER in text or _has_stored_keys(tables)
+        values = _parse_values(upgrade_settings(tables, version) if is_stored else tables, is_stored=is_stored)
+    except (ValueError, ConfigError) as error:
+        reason = abridged(str(error).removeprefix("--"))
+        raise ConfigError.because(option, f"{abridged(repr(name))}: {reason}") from error
+    return Preset(name, values, extends, is_complete=is_stored)
 
 
-def parse_toml(text: str, advice: str) -> dict[str, Any]:
-    """The tables of a TOML text, of bounded depth. Raises ValueError, with the `advice` after a line that is wrong."""
-    if DEEP_KEY.search(text):
-        raise ValueError(TOO_DEEP)
-    try:
-        tables = tomllib.loads(text, parse_float=_Float)
-    except RecursionError as error:
-        raise ValueError(TOO_DEEP) from error
-    except ValueError as error:
-        raise ValueError(f"not valid TOML: {error}{_offending_line(text, str(error), advice)}") from error
-    _check_sizes(tables)
-    return tables
+def _has_stored_keys(tables: Mapping[str, Any]) -> bool:
+    return all(
+        isinstance(tables.get(title), dict) and keys <= tables[title].keys() for title, keys in ALWAYS_STORED.items()
+    )
 
 
-def _parsed(text: str) -> dict[str, Any]:
-    """The tables of a TOML text, with the known sections and keys in their own spelling. Raises ValueError."""
-    tables = parse_toml(text, 'write each key once, with a value such as 0.5, true, "adam", "10M" or [64, 64]')
-    return {
-        section: _respelled(values, list(HOMES)) if isinstance(values, dict) else values
-        for section, values in _respelled(tables, [*SECTIONS, "extends"]).items()
-    }
-
-
-def _offending_line(text: str, message: str, advice: str) -> str:
-    found = re.search(r"\(at line (\d+), column \d+\)$", message)
-    if found is None:
-        return ""
-    line = text.split("\n")[int(found[1]) - 1]
-    return f": {excerpt(line)!r} ({advice})"
-
-
-def _check_sizes(value: object, depth: int = 0) -> None:
-    if depth > DEEPEST:
-        raise ValueError(TOO_DEEP)
-    # Python refuses to print much longer ones. Seeds of NumPy among env_kwargs have 128 bits.
-    if isinstance(value, int) and value.bit_length() > 1000:
-        raise ValueError("an integer is too large")
-    if isinstance(value, dict | list):
-        for part in value.values() if isinstance(value, dict) else value:
-            _check_sizes(part, depth + 1)
-
-
-def _respelled(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
+def _respell_keys(table: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Replace each key that spells one of the `names` by that name. Raises ValueError if two mean the same."""
     keys: dict[str, str] = {}
     for key in table:
         name = spellings.setting_name(key.lower(), names) or key
@@ -190,66 +183,40 @@ def _respelled(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
     return {name: table[key] for name, key in keys.items()}
 
 
-def _values(tables: dict[str, Any]) -> dict[str, Any]:
-    """The values by name, each checked for its section and type. Raises ValueError."""
-    found, hints = {}, settings.hints(TrainConfig)
-    for section, values in tables.items():
-        if not isinstance(values, dict) or section == "env_kwargs":
-            raise ValueError(f"{excerpt(section)!r} is outside any section; {_advice(section)}")
-        if section not in SECTIONS:
-            raise ValueError(f"unknown section {excerpt(section)!r}; the sections are {', '.join(SECTIONS)}")
-        for key, value in values.items():
-            if HOMES.get(key) != section or key in COMMAND_LINE_ONLY:
-                raise ValueError(f"[{section}] has no setting {excerpt(key)!r}; {_advice(key)}")
-            found[key] = _converted(key, value, hints[key])
-    return found
+def _parse_values(tables: dict[str, Any], *, is_stored: bool) -> dict[str, Any]:
+    """Return the values by name, each checked for its section and type. Raises ValueError or ConfigError."""
+    values = {}
+    for title, table in tables.items():
+        if not isinstance(table, dict) or title == "env_kwargs":
+            raise ValueError(f"{excerpt(title)!r} is outside any section; {_hint_for_key(title)}")
+        if title not in SECTIONS:
+            raise ValueError(f"unknown section {excerpt(title)!r}; the sections are {', '.join(SECTIONS)}")
+        for key, value in table.items():
+            if is_stored and (value is None or key in REMOVED):
+                continue
+            setting = SETTINGS.get(key)
+            is_foreign = key in COMMAND_LINE_ONLY or (setting and setting.mark == STORED and not is_stored)
+            if setting is None or setting.section != title or is_foreign:
+                raise ValueError(f"[{title}] has no setting {excerpt(key)!r}; {_hint_for_key(key)}")
+            if key == "env_kwargs" and isinstance(value, dict):
+                texts = [f"{word}={unquoted(json.dumps(item, default=str))}" for word, item in value.items()]
+                values[key] = tuple(texts)
+            else:
+                values[key] = spellings.parse_value(setting, value)
+    return values
 
 
-def _advice(key: str) -> str:
-    """What to do about a key that is unknown where it stands."""
+def _hint_for_key(key: str) -> str:
+    """Say what to do about a key that is unknown where it stands."""
     if key in ("extends", "format"):
         return "it belongs before the first section"
-    name = spellings.setting_name(key.lower(), HOMES)
+    name = spellings.setting_name(key.lower(), SETTINGS)
     if name in COMMAND_LINE_ONLY:
         return f"give --{name} on the command line"
+    if key in REMOVED or (name is not None and SETTINGS[name].mark == STORED):
+        return "only runs of earlier releases have it; delete it"
     if name is not None:
-        return f"it belongs in [{HOMES[name]}]"
-    like = spellings.similar_name(excerpt(key), HOMES)
-    return f"did you mean {like} in [{HOMES[like]}]?" if like else "gala-mpi train --help-all lists the settings"
-
-
-def _converted(key: str, value: object, hint: Any) -> object:
-    """A TOML value as the type that the field's annotation asks for. Raises ValueError."""
-    kinds = settings.accepted(hint)
-    if get_origin(hint) is not tuple:
-        return _single(key, value, kinds)
-    if key == "env_kwargs" and isinstance(value, dict):
-        value = [f"{word}={unquoted(json.dumps(given, default=str))}" for word, given in value.items()]
-    if int in kinds and isinstance(value, str):
-        value = spellings.integers(value) or value
-    if not isinstance(value, list):
-        example = "[64, 64]" if int in kinds else '["a", "b"]'
-        raise ValueError(f"{key} must be a list such as {example}, not {excerpt(repr(value))}")
-    return tuple(_single(f"each item of {key}", item, kinds) for item in value)
-
-
-def _single(key: str, value: object, kinds: list[Any]) -> object:
-    choices = [kind for kind in kinds if isinstance(kind, str)]
-    if isinstance(value, str):
-        if (chosen := spellings.choice(value, choices)) in choices:
-            return chosen
-        if str in kinds:
-            return spellings.named_choice(key, value)
-        if Path in kinds and value:
-            return Path(value)
-    if type(value) is bool and bool in kinds:
-        return value
-    if int in kinds and (number := spellings.integer(str(value))) is not None:
-        if abs(number) >= 2**63:
-            raise ValueError(f"{key} must fit into 64 bits")
-        return number
-    if float in kinds:
-        with contextlib.suppress(ValueError):
-            return float(str(value))
-    allowed = [*map(repr, choices), *(KINDS[kind] for kind in kinds if kind in KINDS)]
-    raise ValueError(f"{key} must be {' or '.join(allowed) or 'a path'}, not {excerpt(repr(value))}")
+        return f"it belongs in [{SETTINGS[name].section}]"
+    if similar := spellings.similar_name(excerpt(key), SETTINGS):
+        return f"did you mean {similar} in [{SETTINGS[similar].section}]?"
+    return "gala-mpi train --help-all lists the settings"

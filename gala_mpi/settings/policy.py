@@ -7,9 +7,9 @@ from typing import Literal
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings.ranges import above_zero, at_least, fraction
-from gala_mpi.settings.spellings import NETWORKS as NETWORKS
 
 MLP = "mlp"
+NETWORKS = ("auto", MLP, "gala-cnn", "nature-cnn", "small-cnn", "impala")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,15 +1,23 @@
-"""Other spellings of settings and their values, shared by the command line and by presets."""
+"""The reading of a setting's name and value as a user writes them, in a flag, a keyword or a preset."""
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import os
 import re
 from collections.abc import Collection, Iterable
 from fractions import Fraction
 from importlib import resources
+from pathlib import Path
+from typing import Any
 
-NETWORKS = ("auto", "mlp", "gala-cnn", "nature-cnn", "small-cnn", "impala")
+import msgspec
+
+from gala_mpi.errors import ConfigError
+from gala_mpi.settings.policy import NETWORKS
+from gala_mpi.settings.schema import Setting
+
 # American spellings, and the names that stable-baselines3 and CleanRL use for the same quantity.
 ALIASES = {
     "algorithm": ("algo",),
@@ -59,16 +67,72 @@ NAMED_CHOICES = {
 }
 MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "b": 10**9}
 AN_INTEGER = "a whole number such as 1000000, 1e6, 500k or 10M"
+EXPECTED = {int: AN_INTEGER, float: "a number such as 0.001", bool: "true or false", str: "a string", Path: "a path"}
+# A script that passes None for one of these must not start another run than it meant.
+NEVER_NONE = ("preset", "resume")
+
+
+def parse_value(setting: Setting, value: object) -> Any:
+    """Convert the words of a flag, or the value of a keyword or TOML key, to the setting's type. Raises ConfigError."""
+    if not setting.is_list:
+        return _parse_item(setting, value)
+    items = value if isinstance(value, list | tuple) else [value]
+    if int not in setting.kinds:
+        return tuple(_parse_item(setting, item) for item in items)
+    words = [word.strip("[]() ") if isinstance(word, str) else word for word in items]
+    numbers = integers(" ".join(map(str, words)))
+    if numbers is None or not all(isinstance(word, str | int | float) for word in words):
+        raise ConfigError(setting.name, " ".join(map(str, items)), "whole numbers separated by spaces")
+    return tuple(numbers)
+
+
+def _parse_item(setting: Setting, value: object) -> object:
+    if value == "":
+        # It may come from a shell variable that is not set. As a path it would be the current folder.
+        raise ConfigError(setting.name, value, "a value")
+    spelled = _parse_text(setting, str(value)) if isinstance(value, str | float) else value
+    if isinstance(spelled, Path) and Path in setting.kinds:
+        return spelled
+    try:
+        return msgspec.convert(spelled, setting.item_hint, dec_hook=_refuse_path)
+    except (msgspec.ValidationError, OverflowError) as error:
+        expected = EXPECTED.get(setting.kinds[0], f"one of {', '.join(map(repr, setting.choices))}")
+        if float in setting.kinds and setting.name.endswith("_s"):
+            expected = "a number of seconds, without a unit"
+        raise ConfigError(setting.name, value, expected) from error
+
+
+def _refuse_path(_kind: type, _value: object) -> None:
+    """Refuse a value that is no path, where msgspec would ask for a conversion."""
+    raise ValueError
+
+
+def _parse_text(setting: Setting, text: str) -> object:
+    """Return the value that `text` spells for a setting, or else the text."""
+    kinds = setting.kinds
+    is_numeric = int in kinds or float in kinds
+    if type(None) in kinds and setting.name not in NEVER_NONE and (text.title() if is_numeric else text) == "None":
+        return None
+    if Path in kinds:
+        return Path(text)
+    if str in kinds:
+        return named_choice(setting.name, text)
+    if int in kinds and (number := integer(text)) is not None:
+        return number
+    if float in kinds:
+        with contextlib.suppress(ValueError):
+            return float(text)
+    return choice(text, setting.choices)
 
 
 def preset_names() -> list[str]:
-    """The presets that come with the package."""
+    """List the presets that come with the package."""
     folder = resources.files("gala_mpi.settings") / "presets"
     return sorted(entry.name[:-5] for entry in folder.iterdir() if entry.name.endswith(".toml"))
 
 
 def setting_name(word: str, names: Collection[str]) -> str | None:
-    """The one of `names` that `word` spells, with hyphens or underscores, itself or by an alias; else None."""
+    """Find the one of `names` that `word` spells, with hyphens or underscores, or by an alias."""
     word = word.replace("-", "_")
     if word in names:
         return word
@@ -76,7 +140,7 @@ def setting_name(word: str, names: Collection[str]) -> str | None:
 
 
 def similar_name(word: str, names: Collection[str]) -> str | None:
-    """The one of `names` to suggest for an unknown `word`, if any is close."""
+    """Find the one of `names` to suggest for an unknown `word`, if any is close."""
     word = word.lower().replace("-", "_")
     if RELATED.get(word) in names:
         return RELATED[word]
@@ -87,33 +151,33 @@ def similar_name(word: str, names: Collection[str]) -> str | None:
 
 
 def choice(text: str, choices: Iterable[str]) -> str:
-    """The one of `choices` that `text` spells in any case, with hyphens or underscores; else `text`."""
+    """Return the one of `choices` that `text` spells in any case, with hyphens or underscores, or else `text`."""
     folded = {known.lower().replace("_", "-"): known for known in choices}
     return folded.get(text.lower().replace("_", "-"), text)
 
 
 def named_choice(name: str, text: str) -> str:
-    """The same for `preset` and the settings of NAMED_CHOICES. The name of an existing file keeps its spelling."""
+    """Respell `text` if it is a built-in choice of the setting `name`, and not the name of an existing file."""
     known = choice(text, preset_names() if name == "preset" else NAMED_CHOICES.get(name, ()))
     return text if known == text or os.path.isfile(text) else known  # noqa: PTH113 (never raises)
 
 
 def integer(text: str) -> int | None:
-    """The exact whole number in `1_000`, `1,000`, `1e6`, `2.5M` or `500k`; None for anything else."""
+    """Parse a whole number such as `1_000`, `1,000`, `1e6`, `2.5M` or `500k`. Anything else gives None."""
     text = text.strip().lower().replace("_", "")
     if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+", text):
         text = text.replace(",", "")
-    found = re.fullmatch(r"([-+]?(?:\d{1,40}(?:\.\d{0,40})?|\.\d{1,40})(?:e[-+]?\d{1,3})?)([kmgb]?)", text)
+    match = re.fullmatch(r"([-+]?(?:\d{1,40}(?:\.\d{0,40})?|\.\d{1,40})(?:e[-+]?\d{1,3})?)([kmgb]?)", text)
     # 10.000 is ten in some countries, and ten thousand in others.
-    if found is None or re.fullmatch(r"[1-9]\d{0,2}\.000", text):
+    if match is None or re.fullmatch(r"[1-9]\d{0,2}\.000", text):
         return None
-    value = Fraction(found[1]) * MULTIPLES[found[2]]
+    value = Fraction(match[1]) * MULTIPLES[match[2]]
     return value.numerator if value.denominator == 1 else None
 
 
 def integers(text: str) -> list[int] | None:
-    """The whole numbers in `64,64`, `64 64` or `[64, 64]`; None for anything else, such as the ambiguous `1,024`."""
-    found = [integer(word) for word in text.strip("[]() ").replace(",", " ").split()]
-    if None in found or re.search(r",0\d", text):
+    """Parse whole numbers such as `64,64`, `64 64` or `[64, 64]`. Anything else, such as `1,024`, gives None."""
+    numbers = [integer(word) for word in text.strip("[]() ").replace(",", " ").split()]
+    if None in numbers or re.search(r",0\d", text):
         return None
-    return [number for number in found if number is not None]
+    return [number for number in numbers if number is not None]

@@ -9,19 +9,19 @@ from typing import Any
 
 from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.kinds.registry import kind_named_by, kind_of
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.seeding import keeping_globals, seed_at_start
-from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
-from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import AUTO, foreign_settings, spec_for
+from gala_mpi.settings.environment import named_environment
+from gala_mpi.settings.resolve import with_file
 from gala_mpi.train.auto import rule
 from gala_mpi.train.auto.probe import make_probe, play
 from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.resolve import Resolution, resolve, saved_run, with_file
-from gala_mpi.train.settings.scaling import for_ranks
+from gala_mpi.train.settings.resolve import Resolution, learning_ranks, resolve, saved_run, trained_run
 from gala_mpi.units import count_of
 
 SOURCE = "chosen by --algorithm auto"
@@ -32,7 +32,7 @@ def read_or_open(
 ) -> Resolution | OpenChoice:
     """As `read_settings`, unless the algorithm is still to be chosen. No simulator is made. Raises ConfigError."""
     algorithm = given.get("algorithm")
-    if algorithm != AUTO and (algorithm is not None or not kind_named_by(with_file(given)).chooses_algorithm):
+    if algorithm != AUTO and (algorithm is not None or not named_environment(with_file(given)).chooses_algorithm):
         return read_settings(given, size, base, dry=dry)
     given = {name: value for name, value in given.items() if name != "algorithm"}
     if not (owner := _owner(with_file(given), base)):
@@ -53,7 +53,7 @@ def _owner(given: Mapping[str, Any], base: TrainConfig | None) -> str | None:
         return "the resumed run"
     if given.get("init_from") and not given.keys() & {"env", "env_command"}:
         return "the run of --init-from"
-    if kind_named_by(given).tuned_presets:
+    if named_environment(given).tuned_presets:
         return "the environment's own preset"
     return None
 
@@ -72,9 +72,9 @@ class OpenChoice:
         refusals = []
         for name in self._named_candidates():
             try:
-                config = resolve({**given, "algorithm": name}).settings.config
-                self._ranks = max(size // config.environment.ranks_per_simulator, 1)
-                self._configs[name] = for_ranks(config, self._ranks)
+                settings = resolve({**given, "algorithm": name}, size=size).settings
+                self._ranks = learning_ranks(settings, size)
+                self._configs[name] = settings.config
             except ConfigError as error:
                 refusals.append(error)
                 self._limits.append(f"the settings rule out {name}")
@@ -115,7 +115,7 @@ class OpenChoice:
         """That of --init-from, or those that use all the given flags."""
         if folder := self._given.get("init_from"):
             self._limits.append("the run of --init-from has that algorithm")
-            return [trained_config(at_home("init_from", folder), "init_from").learner.algorithm]
+            return [trained_run(folder).learner.algorithm]
         unused = {name: self._unused_flags(name) for name in rule.CANDIDATES}
         self._limits += [f"{name} has no {flags[0]}" for name, flags in unused.items() if flags]
         if all(unused.values()):

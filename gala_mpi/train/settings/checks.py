@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,20 +17,18 @@ from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import ConfigError, at_home, reaching
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.runs.resume import check_changes
-from gala_mpi.runs.run_folder import LEFT_OUT, as_toml, holds_a_run, run_id_of
-from gala_mpi.settings import TrainConfig, settings
-from gala_mpi.settings.files import CONFIG_BYTES, read_preset
+from gala_mpi.runs.run_folder import holds_a_run, run_id_of
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.derive import derive
+from gala_mpi.settings.files import CONFIG_BYTES, LEFT_OUT, as_toml, read_preset
 from gala_mpi.settings.limits import check_limits
-from gala_mpi.settings.sections import DERIVED_FROM
-from gala_mpi.settings.sourced import Sourced
+from gala_mpi.settings.schema import flat_values
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
-from gala_mpi.train.settings.resolve import Resolution, resolve
-from gala_mpi.train.settings.scaling import for_ranks, overridden
+from gala_mpi.train.settings.resolve import Resolution, learning_ranks, read_sources
 from gala_mpi.train.settings.surprises import unused
 
 # Of the 4,096 that a path may have; the rest is for the files of a run.
 LONGEST_FOLDER = 3900
-HISTORY_UNDER_DISTURBANCES = 2
 LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
     "NormalizeReward": "--normalise-rewards",
@@ -40,68 +37,54 @@ log = logging.getLogger(__name__)
 
 
 def read_settings(
-    given: Mapping[str, Any], size: int, base: TrainConfig | None = None, *, dry: bool = False
+    flags: Mapping[str, Any], size: int, base: TrainConfig | None = None, *, dry: bool = False
 ) -> Resolution:
-    """What `resolve` gives, derived for a job of `size` ranks and checked. Raises ConfigError.
+    """Resolve the settings of a run, and check them as far as is possible before anything is made.
 
-    Its notes say what has changed since the run that it resumes. A `dry` run may lack what only a job has.
+    Args:
+        flags: The values of the flags or keywords, by name.
+        size: The number of ranks in the job.
+        base: A configuration that takes the place of a preset.
+        dry: Whether this is a dry run, which may lack what only a job has.
+
+    Raises:
+        ConfigError: The run cannot start with these settings.
     """
-    found = resolve(given, base)
-    config, saved = found.settings.config, found.saved
+    resolution = read_sources(flags, base)
+    resumed = resolution.resumed
+    config = resolution.settings.config
     # The checks import the user's modules.
     seed_at_start(config.run.seed, 0)
-    if more := kind_of(config.environment).canonical_settings(saved.environment.env if saved else None):
-        found = resolve({**given, **more}, base)
-        found.settings.take(more, f"derived from {config.environment.env}")
-    now, folder, ranks = found.settings, config.run.resume, max(size // config.environment.ranks_per_simulator, 1)
-    _remember_under_disturbances(found)
-    _cover_conditions(now, given, ranks)
-    config = for_ranks(now.config, ranks)
-    for warning in overridden(now.config, config) if folder is None else ():
+    if canonical := kind_of(config.environment).canonical_settings(resumed.environment.env if resumed else None):
+        resolution = read_sources({**flags, **canonical}, base)
+        resolution.settings.assign(canonical, f"derived from {config.environment.env}")
+    settings = resolution.settings
+    ranks = learning_ranks(settings, size)
+    derive(settings, ranks, len(kind_of(settings.config.environment).training_conditions()))
+
+    check_limits(settings.config, resumed, kind_of(settings.config.environment).most_simulators)
+    config = check(settings.config, size, dry=dry)
+    settings.values = flat_values(config)
+    if config.environment.env_command:
+        settings.sources["env"] = "derived from env_command"
+    preset = read_preset(flags["preset"]) if flags.get("preset") else None
+    if config.run.resume is not None:
+        resolution.notes += _check_resume(config, resumed, config.run.resume)
+    if resumed is not None and preset is not None and preset.is_complete:
+        resolution.notes.append(f"the run keeps its own settings, not those of the preset {preset.name}")
+    if preset is not None and not (preset.values or preset.extends):
+        log.warning("--preset: %r contains no settings, so the defaults apply", preset.name)
+    for warning in unused(flags, config, ranks):
         log.warning("%s", warning)
-    check_limits(config, saved, kind_of(config.environment).most_simulators)
-    config = check(config, size, dry=dry)
-    now.values = settings.values(config)
-    derived = DERIVED_FROM | {"env": "env_command"}
-    now.sources |= {name: f"derived from {by}" for name, by in derived.items() if now.values[by]}
-    if folder is not None and saved is not None:
-        config.environment.require_wrappers(saved.environment.wrapper)
-        found.notes += check_changes(saved, config, folder)
-        found.notes += kind_of(config.environment).check_resume(at_home("resume", folder))
-    elif folder is not None:
-        found.notes.append(f"{folder} holds no configuration: all settings are those given here, or the preset's")
-    if found.preset and not found.preset.values and not read_preset(found.preset.name).extends:
-        log.warning("--preset: %r contains no settings, so the defaults apply", found.preset.name)
-    for warning in unused(given, config, ranks):
-        log.warning("%s", warning)
-    return found
+    return resolution
 
 
-def _remember_under_disturbances(found: Resolution) -> None:
-    """Give a policy without memory a history, from which it can tell an episode's delay and gain."""
-    now = found.settings
-    config = now.config
-    is_default = found.preset and found.preset.built_in and not now.chosen & {"history", "action_history"}
-    has_memory = any(config.environment.history_lengths) or config.policy.core != "none"
-    if is_default and config.environment.disturb and not has_memory:
-        now.take({"history": HISTORY_UNDER_DISTURBANCES}, "default under disturb")
-
-
-def _cover_conditions(now: Sourced, given: Mapping[str, Any], ranks: int) -> None:
-    """Give each condition of training a simulator. Raises ConfigError if the user has asked for fewer."""
-    config = for_ranks(now.config, ranks)
-    needed = len(kind_of(config.environment).training_conditions())
-    # Ranks that share nothing each need all conditions.
-    sharing = config.sharing(ranks)
-    if (present := sharing * config.environment.simulators) >= needed:
-        return
-    if config.environment.total_simulators is not None and "total_simulators" not in given:
-        now.take({"total_simulators": needed}, "one for each condition")
-        return
-    setting = "simulators" if config.environment.total_simulators is None else "total_simulators"
-    least = math.ceil(needed / sharing) if setting == "simulators" else needed
-    fault = f"each of the {needed} conditions of training needs a simulator, but a policy has only {present}"
-    raise ConfigError.because(setting, f"{fault}; give at least {least}")
+def _check_resume(config: TrainConfig, resumed: TrainConfig | None, folder: Path) -> list[str]:
+    """Return a line for each change to the run in `folder`. Raises ConfigError for one that it cannot take."""
+    if resumed is None:
+        return [f"{folder} holds no configuration: all settings are those given here, or the preset's"]
+    config.environment.require_wrappers(resumed.environment.wrapper)
+    return [*check_changes(resumed, config, folder), *kind_of(config.environment).check_resume(folder)]
 
 
 def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
@@ -165,7 +148,7 @@ def _refuse_lost_statistics(config: TrainConfig) -> None:
 
 def _check_kept(config: TrainConfig) -> None:
     """Raise ConfigError if the run's folder could not keep the configuration, and give it back to --resume."""
-    kept = {name: value for name, value in settings.values(config).items() if name not in LEFT_OUT}
+    kept = {name: value for name, value in flat_values(config).items() if name not in LEFT_OUT}
     for name, value in kept.items():
         for text in map(str, value if isinstance(value, tuple) else [value]):
             if text != text.encode(errors="replace").decode():

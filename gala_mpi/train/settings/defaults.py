@@ -12,6 +12,7 @@ from gymnasium import spaces
 from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.derive import SHORT_LAMBDA, default_lambda
 from gala_mpi.settings.policy import MLP
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
@@ -26,30 +27,6 @@ LONGEST_BOARD = 1.5
 FEW_INPUTS, MOST_SLOWING = 16, 4
 # Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
-FEWEST_BATCHES = 40
-# The share of its own budget that the preset sac spends on its cautious start.
-CAUTIOUS_SHARE = 0.75
-# Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
-# average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
-SHORT_BUDGET = 60_000
-SHORT_LAMBDA = 0.9
-MOST_LENGTHENING = 2.5
-
-
-def largest_batch(total_steps: int) -> int:
-    """What the batch of a built-in preset shrinks to, so that a small budget leaves enough updates."""
-    return max(total_steps // FEWEST_BATCHES, 1)
-
-
-def longest_caution(total_steps: int) -> int:
-    """What a built-in preset's cautious start shrinks to, so that a small budget still trains at --gamma."""
-    return int(CAUTIOUS_SHARE * total_steps)
-
-
-def lambda_for(total_steps: int) -> float:
-    """What the default PPO's gae_lambda becomes under this budget."""
-    lengthening = min(max(total_steps / SHORT_BUDGET, 1), MOST_LENGTHENING)
-    return round(1 - (1 - SHORT_LAMBDA) / lengthening, 6)
 
 
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
@@ -84,7 +61,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
         "relay_gradients": cheap_steps and weights <= MOST_RELAYED_WEIGHTS,
         "epochs": DENSE_EPOCHS if cheap_steps else learner.epochs,
         "minibatches": DENSE_MINIBATCHES if cheap_steps else learner.minibatches,
-        "gae_lambda": lambda_for(config.run.total_steps) if is_presets_lambda else learner.gae_lambda,
+        "gae_lambda": default_lambda(config.run.total_steps) if is_presets_lambda else learner.gae_lambda,
     }
     named = {name: chosen[name] for name in learner.from_spaces}
     return replace(config, policy=policy, learner=replace(learner, from_spaces=(), **named))

@@ -6,19 +6,20 @@ import contextlib
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
-from typing import Any, get_origin
+from typing import Any
 
 import numpy as np
 
 from gala_mpi.errors import ConfigError, UsageError, at_home
-from gala_mpi.runs.run_folder import as_toml, saved_config
-from gala_mpi.settings import LearnerConfig, TrainConfig, settings, spellings
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.settings import LearnerConfig, TrainConfig
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.arguments import converted
-from gala_mpi.settings.files import load_preset, read_config
+from gala_mpi.settings.files import SETTINGS, load_preset
 from gala_mpi.settings.keywords import as_keyword
+from gala_mpi.settings.marks import STORED
+from gala_mpi.settings.schema import Setting, build, flat_values
+from gala_mpi.settings.spellings import parse_value, preset_names, setting_name, similar_name
 from gala_mpi.user_code import PROVIDED, provide, withdraw
 
 FACTORIES = {
@@ -30,33 +31,26 @@ FACTORIES = {
 
 
 def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfig | None, dict[str, Any]]:
-    """A typed configuration, checked like a preset, and the keywords with what belongs to one start alone.
+    """Check the argument `config` of `train` like a preset, and move its folders to the `given` keywords.
 
-    Dataclasses check no types: a misspelled choice would pass for another. Raises UsageError.
+    Dataclasses check no types, so a misspelled choice would pass for another. Raises UsageError.
     """
     if config is None:
         return None, dict(given)
     if not isinstance(config, TrainConfig):
         raise UsageError(f"config: invalid value {config!r:.80}; expected a TrainConfig (pass settings as keywords)")
     name = config.run.preset
-    only_named = (
-        name in spellings.preset_names() and config.learner == TrainConfig().learner != load_preset(name).learner
-    )
+    only_named = name in preset_names() and config.learner == LearnerConfig() != load_preset(name).learner
     if only_named or given.get("preset") is not None:
         raise ConfigError.because("preset", "a config replaces the preset; build it from gala_mpi.load_preset(name)")
-    try:
-        checked = read_config(as_toml(config), "CONFIG", "TrainConfig")
-    except TypeError as error:
-        raise UsageError(
-            f"config: it must hold plain numbers and strings ({error}); pass others as keywords"
-        ) from error
-    algorithm = config.learner.algorithm
-    if algorithm != LearnerConfig.algorithm and config.learner == LearnerConfig(algorithm=algorithm):
+    values = {name: parse_value(SETTINGS[name], _plain(value)) for name, value in flat_values(config).items()}
+    checked = build(TrainConfig, values | {"out": None, "resume": None})
+    algorithm = checked.learner.algorithm
+    if algorithm != LearnerConfig.algorithm and checked.learner == LearnerConfig(algorithm=algorithm):
         remedy = f"build the config from gala_mpi.load_preset({spec_for(algorithm).preset!r}), or pass keywords"
         raise ConfigError.because("algorithm", f"the defaults of LearnerConfig are A2C's; {remedy}")
     folders = {} if given.keys() & {"out", "resume"} else {"out": config.record.out, "resume": config.run.resume}
-    run = replace(checked.run, preset=name, time_limit_s=config.run.time_limit_s)
-    return replace(checked, run=run), {**folders, **given}
+    return checked, {**folders, **given}
 
 
 def stored_code(resume: object) -> list[tuple[str, str]]:
@@ -68,55 +62,55 @@ def stored_code(resume: object) -> list[tuple[str, str]]:
 
 
 class Keywords:
-    """Callables get names, which hold until `close`. `stored`: those that the resumed run has for them."""
+    """The reader of `train`'s keywords. It gives each callable a name, which holds until `close`.
+
+    Args:
+        stored: The options that name code in the resumed run, with their values.
+    """
 
     def __init__(self, stored: Sequence[tuple[str, str]] = ()) -> None:
         self._stored = stored
         self.names: list[str] = []
 
     def read(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The values by the names of their settings. Raises ConfigError for an unknown keyword or a wrong type."""
-        hints = settings.offered(TrainConfig)
+        """Return the values by the names of their settings. Raises ConfigError for a wrong keyword or type."""
+        offered = [name for name, setting in SETTINGS.items() if setting.mark != STORED]
         keys: dict[str, str] = {}
         for key in given:
-            if (name := spellings.setting_name(key.rstrip("_"), hints)) is None:
-                like = spellings.similar_name(key, hints)
-                advice = f"did you mean {like}?" if like else "gala-mpi train --help-all lists them"
-                raise ConfigError.because(key, f"no such setting; {advice}")
+            if (name := setting_name(key.rstrip("_"), offered)) is None:
+                similar = similar_name(key, offered)
+                hint = f"did you mean {similar}?" if similar else "gala-mpi train --help-all lists them"
+                raise ConfigError.because(key, f"no such setting; {hint}")
             if keys.setdefault(name, key) != key:
                 raise ConfigError.because(name, f"{keys[name]} and {key} mean the same; give one of them")
-        # In a fixed order: lambdas are numbered as they come.
+        # The order is fixed, because lambdas are numbered as they come.
         return {
-            name: converted(name, hints[name], self._words(name, hints[name], _plain(given[key])))
+            name: parse_value(SETTINGS[name], self._spell(SETTINGS[name], _plain(given[key])))
             for name, key in sorted(keys.items())
-            # For an optional number None is a value; otherwise it asks for the default.
-            if given[key] is not None or hints[name] in (int | None, float | None)
+            # For an optional number None is a value. Otherwise it asks for the default.
+            if given[key] is not None or SETTINGS[name].hint in (int | None, float | None)
         }
 
-    def _words(self, name: str, hint: Any, value: Any) -> list[str]:
-        if value is None:
-            return ["None"]
-        if settings.is_switch(hint):
+    def _spell(self, setting: Setting, value: Any) -> object:
+        """Replace what only Python has, such as a callable or a mapping, by what a preset would hold."""
+        if setting.is_switch:
             if value not in (True, False):
-                raise ConfigError(name, value, "True or False")
-            return [str(bool(value))]
-        if name == "env_kwargs" and isinstance(value, Mapping):
-            plain = {key: one.item() if isinstance(one, np.generic) else one for key, one in value.items()}
-            return [as_keyword(key, one, exact=True) for key, one in plain.items()]
-        several = get_origin(hint) is tuple and (isinstance(value, list | tuple) or value == {})
-        return [self._text(name, _plain(one)) for one in (value if several else [value])]
+                raise ConfigError(setting.name, value, "True or False")
+            return bool(value)
+        if setting.name == "env_kwargs" and isinstance(value, Mapping):
+            plain = {key: item.item() if isinstance(item, np.generic) else item for key, item in value.items()}
+            return [as_keyword(key, item, exact=True) for key, item in plain.items()]
+        if setting.is_list and (isinstance(value, list | tuple) or value == {}):
+            return [self._spell_item(setting, _plain(item)) for item in value]
+        return self._spell_item(setting, value)
 
-    def _text(self, name: str, value: object) -> str:
-        if name in FACTORIES and not isinstance(value, str):
+    def _spell_item(self, setting: Setting, value: object) -> object:
+        if setting.name in FACTORIES and not isinstance(value, str | os.PathLike):
             is_module = hasattr(value, "state_dict") and not isinstance(value, type)
             if not callable(value) or is_module:
-                raise ConfigError(name, type(value).__name__ + " object", FACTORIES[name])
-            return self._name(f"--{name.replace('_', '-')}", value)
-        if isinstance(value, os.PathLike):
-            return os.fsdecode(value)
-        if not isinstance(value, str | int | float):
-            raise ConfigError(name, value, "a single number, string or path")
-        return str(value)
+                raise ConfigError(setting.name, type(value).__name__ + " object", FACTORIES[setting.name])
+            return self._name(setting.flag, value)
+        return os.fsdecode(value) if isinstance(value, os.PathLike) else value
 
     def _name(self, option: str, code: Callable[..., Any]) -> str:
         """A callable keeps its stored name if it has only moved: from a notebook to a module, say."""

@@ -15,7 +15,7 @@ def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:
     obstacle = _obstacle(config, ranks)
     if run.eval_simulators == "auto":
         kind = kind_of(config.environment)
-        return obstacle is None and kind.evaluates_on_own and not kind.holds_out
+        return obstacle is None and config.environment.is_task_file and not kind.holds_out
     if obstacle:
         raise ConfigError.because("eval_simulators", f"{obstacle}, or --eval-simulators new")
     return True

@@ -3,48 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable
 
 from gala_mpi.learning.algorithms.schedule import MOST_RANKS, learning_rate
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.limits import WORKERS
-from gala_mpi.settings.sections import DERIVED_FROM
+from gala_mpi.settings.derive import for_ranks as for_ranks
+from gala_mpi.settings.derive import round_simulators
 from gala_mpi.units import count_of
-
-
-def _simulators(config: TrainConfig, wanted: float) -> int:
-    """The `wanted` simulators of a rank, rounded up to fill its groups, workers and minibatches."""
-    groups, workers = config.environment.simulator_groups, config.environment.workers
-    # More workers than a rank may have stand for one per simulator.
-    unit = groups * workers if 0 < groups * workers <= WORKERS else groups
-    return unit * math.ceil(max(wanted, 1) / unit)
-
-
-def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
-    """The configuration of each of `ranks` learning ranks, whose simulators have so many `agents`.
-
-    Raises ConfigError if a derived value is out of range.
-    """
-    environment, learner, sharing = config.environment, config.learner, config.sharing(ranks)
-    if environment.total_simulators is not None:
-        environment = replace(environment, simulators=_simulators(config, environment.total_simulators / sharing))
-    if learner.batch_steps is not None:
-        steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
-        learner = replace(learner, rollout_steps=max(steps, spec_for(learner.algorithm).shortest_rollout))
-    derived = replace(config, environment=environment, learner=learner)
-    spec_for(learner.algorithm).check(derived)
-    return derived
-
-
-def overridden(config: TrainConfig, derived: TrainConfig) -> Iterator[str]:
-    """Warnings on values for a rank that a preset sets in vain."""
-    for name, by in DERIVED_FROM.items():
-        section = "learner" if hasattr(config.learner, name) else "environment"
-        given, found, default = (getattr(getattr(one, section), name) for one in (config, derived, TrainConfig()))
-        if given not in (found, default):
-            yield f"the preset's {name} = {given} becomes {found}, as it also sets {by}; delete that to keep {given}"
 
 
 def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
@@ -52,25 +18,38 @@ def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
 
 
 def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, group_size: int = 1) -> list[str]:
-    """Lines on what each rank does. `counted` is the number of ranks that the learning rate goes by."""
-    learner, sharing = config.learner, config.sharing(ranks)
-    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}" + f", {agents} agents each" * (
-        agents > 1
-    )
+    """Return the lines that open a run's output: its batch, and its learner.
+
+    Args:
+        config: The settings of a rank.
+        ranks: The number of learning ranks.
+        counted: The number of ranks by which the learning rate is scaled.
+        agents: The agents of each simulator.
+        group_size: The ranks that relay gradients among each other.
+    """
+    learner = config.learner
+    spec = spec_for(learner.algorithm)
+    sharing = config.sharing(ranks)
+    sizes = f"{sharing} x {config.environment.simulators} x {learner.rollout_steps}"
+    if agents > 1:
+        sizes += f", {agents} agents each"
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
     batch = _job_steps(config, sharing, agents)
-    # A name of one word is an acronym.
-    name = learner.algorithm if "-" in learner.algorithm else learner.algorithm.upper()
-    how = [name, f"learning rate {learning_rate(config, counted):.3g}"]
-    how += spec_for(learner.algorithm).describe(config, ranks, _job_steps(config, 1, agents))
-    how += ["interleaved with gossip"] * config.interleaves(ranks)
-    how += [f"gradients relayed among {group_size} ranks of a node"] * (group_size > 1)
-    how += [f"entropy weight {learner.entropy_weight:g}"] * ("entropy_weight" in spec_for(learner.algorithm).settings)
-    how += ["normalised observations"] * learner.normalise_observations
+
+    features = [spec.name, f"learning rate {learning_rate(config, counted):.3g}"]
+    features += spec.describe(config, ranks, _job_steps(config, 1, agents))
+    if config.interleaves(ranks):
+        features.append("interleaved with gossip")
+    if group_size > 1:
+        features.append(f"gradients relayed among {group_size} ranks of a node")
+    if "entropy_weight" in spec.settings:
+        features.append(f"entropy weight {learner.entropy_weight:g}")
+    if learner.normalise_observations:
+        features.append("normalised observations")
     return [
         f"batch: {count_of(batch, 'step')} (ranks x simulators x rollout = {sizes}), {count_of(updates, 'update')}",
-        f"learner: {', '.join(how)}",
-        *spec_for(learner.algorithm).first_lines(config),
+        f"learner: {', '.join(features)}",
+        *spec.first_lines(config),
     ]
 
 
@@ -82,7 +61,7 @@ def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
     # The job's own settings would fill up a batch that is halved otherwise.
     sharing = config.sharing(ranks)
     batch = ["--batch-steps"] * (2 * (learner.batch_steps or 0) > _job_steps(config, sharing, agents))
-    if environment.simulators > _simulators(config, 1):
+    if environment.simulators > round_simulators(config, 1):
         flag = "--simulators" if environment.total_simulators is None else "--total-simulators"
         return " and ".join([f"lower {flag}", *batch])
     if sharing == 1:

@@ -1,0 +1,237 @@
+"""The path of a run's settings: a preset or a stored run, and then the flags.
+
+The values in a user's own preset file count as flags that come first. `derive` then fills in what follows from the job.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from gala_mpi.errors import ConfigError
+from gala_mpi.settings.action_changes import changes_in_words, same_changes
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.config import TrainConfig
+from gala_mpi.settings.derive import default_lambda
+from gala_mpi.settings.environment import EnvironmentConfig, named_environment
+from gala_mpi.settings.files import SETTINGS, Preset, load_preset, preset_names, preset_settings, read_preset
+from gala_mpi.settings.keywords import merged_keywords
+from gala_mpi.settings.marks import STORED
+from gala_mpi.settings.policy import PolicyConfig
+from gala_mpi.settings.schema import flat_values
+from gala_mpi.settings.sourced import DEFAULT, FLAG, Sourced
+
+RESUMED = "resumed run"
+TRAINED = "--init-from run"
+CONFIG = "config"
+# The attributes of a stored policy. They come with its weights, and from nowhere else.
+POLICY_ATTRIBUTES = tuple(name for name, setting in SETTINGS.items() if setting.mark == STORED)
+# With other values the same tensors would fit, and be another policy.
+SHAPES_POLICY = (
+    *("activation", "image_scale", "scale_actions", "max_correction"),
+    *("normalise_frames", "normalise_observations", "history", "action_history"),
+)
+# What a new run takes from that of --init-from, unless flags say otherwise.
+INHERITED = {*SHAPES_POLICY, "max_action_change", "initial_action", "action_masks", "centre_rewards"}
+INHERITED |= vars(PolicyConfig()).keys() - {"probability_floor"}
+
+# Gives the defaults of an environment's kind of simulator, which go over a built-in preset.
+KindDefaults = Callable[[EnvironmentConfig], Mapping[str, Any]]
+
+
+def apply_flags(
+    flags: Mapping[str, Any],
+    kind_defaults: KindDefaults,
+    *,
+    config: TrainConfig | None = None,
+    resumed: TrainConfig | None = None,
+    read_trained: Callable[[Path], TrainConfig] | None = None,
+) -> Sourced:
+    """Put a run's flags over the settings that it starts from. Raises ConfigError.
+
+    Args:
+        flags: The values of the flags or keywords, by name.
+        kind_defaults: Gives the defaults of the kind of simulator.
+        config: A configuration that takes the place of a preset.
+        resumed: The settings of the run that is resumed.
+        read_trained: Reads the settings of the run of --init-from. Without it, that setting has no effect.
+    """
+    if flags.get("env_command") and flags.get("env") not in (None, "solver"):
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+    preset = read_preset(flags["preset"]) if flags.get("preset") else None
+    of_file = preset.values if preset and not preset.is_complete else {}
+    given = {**of_file, **flags}
+    trained = read_trained(given["init_from"]) if read_trained and given.get("init_from") and not resumed else None
+
+    if config is not None:
+        settings = _start_from_config(config, resumed)
+    elif resumed is not None:
+        settings = _start_from_run(resumed, RESUMED, preset)
+    elif trained is not None and not with_file(flags).keys() & {"env", "env_command", "preset"}:
+        settings = _start_from_run(trained, TRAINED, preset)
+        # The threshold that the earlier run has reached would end this one at once, and its data may not fit.
+        settings.assign({"stop_at_return": None, "replay_from": ()}, TRAINED)
+    else:
+        settings = _start_from_preset(preset, given, kind_defaults, trained)
+    base_algorithm = settings.values["algorithm"]
+    base_source = settings.sources["env"]
+
+    if preset is not None:
+        settings.override(of_file, f"preset {preset.name}")
+    if config is None:
+        _require_code(settings, flags)
+    settings.override(flags, FLAG)
+
+    if resumed is not None:
+        _keep_from_resumed(settings, resumed)
+    else:
+        trained = read_trained(folder) if read_trained and (folder := settings.values["init_from"]) else None
+        _check_networks(settings, trained)
+        _check_algorithm(base_algorithm, settings, base_source)
+    earlier = resumed or trained
+    source = RESUMED if resumed else TRAINED if trained else DEFAULT
+    settings.assign(_select(earlier or TrainConfig(), POLICY_ATTRIBUTES), source)
+    if earlier is not None:
+        _follow_budget(settings, earlier)
+    return settings
+
+
+def environment_settings(flags: Mapping[str, Any], kind_defaults: KindDefaults) -> EnvironmentConfig:
+    """Return the section [environment] of a new run with these flags. Raises ConfigError."""
+    return apply_flags(flags, kind_defaults).config.environment
+
+
+def with_file(flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace a preset file that acts as flags, and extends no preset, by its values. Raises ConfigError."""
+    if not flags.get("preset") or (preset := read_preset(flags["preset"])).is_complete or preset.extends:
+        return dict(flags)
+    return preset.values | {name: value for name, value in flags.items() if name != "preset"}
+
+
+def _start_from_preset(
+    preset: Preset | None, given: Mapping[str, Any], kind_defaults: KindDefaults, trained: TrainConfig | None
+) -> Sourced:
+    """Start from a preset. A built-in one is general, so the kind of simulator and a trained policy refine it."""
+    settings = preset_settings(preset, given)
+    if preset is None or preset.name in preset_names() or not preset.is_complete:
+        environment = named_environment({**settings.values, **given})
+        settings.override(kind_defaults(environment), f"default for {environment.env}")
+        if trained is not None:
+            settings.override(_select(trained, INHERITED), TRAINED)
+    return settings
+
+
+def _start_from_run(run: TrainConfig, source: str, preset: Preset | None) -> Sourced:
+    """Start from a stored run. A requeued job repeats its `preset`, of which a complete one must not change the run."""
+    settings = Sourced()
+    settings.assign(flat_values(run), source)
+    if preset is not None and preset.is_complete:
+        # The preset of another environment is then refused.
+        settings.assign({"env": load_preset(preset.name).environment.env}, f"preset {preset.name}")
+    return settings
+
+
+def _start_from_config(config: TrainConfig, resumed: TrainConfig | None) -> Sourced:
+    """Start from a configuration. The spaces choose nothing that the caller has changed in its built-in preset."""
+    settings = Sourced()
+    values = flat_values(config)
+    settings.assign(values, CONFIG)
+    original = flat_values(load_preset(values["preset"])) if values["preset"] in preset_names() else values
+    edited = {name for name in original["from_spaces"] if values[name] != original[name]}
+    undecided = tuple(name for name in values["from_spaces"] if name not in edited)
+    settings.assign({"from_spaces": undecided}, CONFIG)
+    if resumed is not None:
+        settings.assign(_select(resumed, undecided), RESUMED)
+    return settings
+
+
+def _keep_from_resumed(settings: Sourced, resumed: TrainConfig) -> None:
+    """Keep what the run has settled: what its spaces and its first reset chose, and the environment's arguments."""
+    values = settings.values
+    values["from_spaces"] = tuple(name for name in values["from_spaces"] if name in resumed.learner.from_spaces)
+    values["env_kwargs"] = merged_keywords(resumed.environment.env_kwargs, values["env_kwargs"])
+    if values["action_masks"] is None:
+        settings.assign({"action_masks": resumed.environment.action_masks}, RESUMED)
+
+
+def _follow_budget(settings: Sourced, earlier: TrainConfig) -> None:
+    """Raise a lambda that an earlier run's budget chose. With it, the steps of a larger one can make a policy worse."""
+    values = settings.values
+    is_inherited = settings.sources["gae_lambda"] in (RESUMED, TRAINED) and "gae_lambda" not in values["from_spaces"]
+    suited = default_lambda(values["total_steps"])
+    if (
+        is_inherited
+        and values["interleave"]
+        and values["gae_lambda"] == default_lambda(earlier.run.total_steps) < suited
+    ):
+        settings.assign({"gae_lambda": suited}, "derived from total_steps")
+
+
+def _select(config: TrainConfig, names: Iterable[str]) -> dict[str, Any]:
+    values = flat_values(config)
+    return {name: values[name] for name in names}
+
+
+def _require_code(settings: Sourced, flags: Mapping[str, Any]) -> None:
+    """Raise ConfigError unless the `flags` name or replace all code that a file names. No file may choose what runs."""
+    unnamed = []
+    origin = "preset"
+    for flag, value in settings.config.code:
+        name = flag[2:].replace("-", "_")
+        if name not in flags or (isinstance(flags[name], tuple) and value not in flags[name]):
+            unnamed.append(f"{flag} {shlex.quote(value)}")
+            origin = {RESUMED: "resume", TRAINED: "init_from"}.get(settings.sources[name], origin)
+    if unnamed:
+        remedy = f"add {' '.join(unnamed)} to allow the import"
+        if any("__main__:" in option or "<" in option or "functools:" in option for option in unnamed):
+            remedy = f"pass the same callables to gala_mpi.train again ({', '.join(unnamed)})"
+        raise ConfigError.because(
+            origin, f"{flags.get(origin) or settings.values[origin]} uses your own code; {remedy}"
+        )
+
+
+def _check_networks(settings: Sourced, trained: TrainConfig | None) -> None:
+    """Raise ConfigError if the algorithm has no use for the networks of --init-from."""
+    name = settings.values["algorithm"]
+    spec = spec_for(name)
+    if trained is not None and spec_for(other := trained.learner.algorithm).family != spec.family:
+        remedy = f"give --algorithm {other}"
+        if "replay_from" in spec.settings:
+            remedy += ", or use its transitions with --replay-from"
+        problem = f"{settings.values['init_from']} has the networks of {other}, not of {name}"
+        raise ConfigError.because("init_from", f"{problem}; {remedy}")
+
+
+def _check_algorithm(made_for: str, settings: Sourced, source: str) -> None:
+    """Raise ConfigError if the settings of `source` were made for another algorithm, and would cripple this one."""
+    algorithm = settings.values["algorithm"]
+    own_preset = spec_for(algorithm).preset
+    # An algorithm may borrow another's preset, and then that one's other presets.
+    if made_for == algorithm or made_for == load_preset(own_preset).learner.algorithm:
+        return
+    if source in (CONFIG, TRAINED):
+        remedy = "name the environment with --env, and give no config"
+        raise ConfigError.because("algorithm", f"the other settings are for {made_for}, not {algorithm}; {remedy}")
+    remedy = f"use {own_preset} or no preset, and name the environment with --env"
+    raise ConfigError.because(
+        "preset", f"{source.removeprefix('preset ')} is for {made_for}, not {algorithm}; {remedy}"
+    )
+
+
+def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
+    """Raise ConfigError if the tensors of the `trained` run would act differently under `config`."""
+    here = flat_values(config) | {"action_history": config.environment.history_lengths[1]}
+    there = flat_values(trained) | {"action_history": trained.environment.history_lengths[1]}
+    was_trained = f"{config.run.init_from} was trained with"
+    if bool(here["base_controller"]) != bool(there["base_controller"]):
+        problem = f"{was_trained} {there['base_controller'] or 'none'}"
+        raise ConfigError.because("base_controller", f"{problem}; --init-from needs one in both runs, or in neither")
+    if not same_changes(here["max_action_change"], there["max_action_change"]):
+        limits = f"{changes_in_words(there['max_action_change'])}, not {changes_in_words(here['max_action_change'])}"
+        raise ConfigError.because("max_action_change", f"{was_trained} {limits}; --init-from needs the same limit")
+    for name in SHAPES_POLICY:
+        if here[name] != there[name]:
+            problem = f"{was_trained} {there[name]!r}, not {here[name]!r}"
+            raise ConfigError.because(name, f"{problem}; --init-from needs the same value")
