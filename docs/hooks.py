@@ -22,7 +22,7 @@ from gala_mpi.evaluation.check.command import CheckOptions
 from gala_mpi.evaluation.eval.options import EvalOptions
 from gala_mpi.export.command import ExportOptions
 from gala_mpi.runs.schema import EVENTS, READING, TABLES
-from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import load_preset, preset_names
 
 if TYPE_CHECKING:

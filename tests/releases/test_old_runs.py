@@ -19,7 +19,7 @@ from warm import analyse
 
 from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
-from gala_mpi.cli.train import parse
+from gala_mpi.cli.train import flags
 from gala_mpi.diagnostics.status import status_of
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.envs.making import make_simulators
@@ -28,10 +28,11 @@ from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.export import command as export
 from gala_mpi.runs import checkpoint
-from gala_mpi.runs import upgrade as migration
-from gala_mpi.runs.run_folder import as_toml, saved_config
+from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.files import load_preset, read_config
+from gala_mpi.settings.files import CONFIG_HEADER, as_toml, load_preset, read_config
+from gala_mpi.settings.upgrade import CONFIG_FORMAT
+from gala_mpi.train.settings.resolve import read_sources
 
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
 NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
@@ -53,6 +54,11 @@ def edit(run, old, new):
     path.write_text(path.read_text().replace(old, new))
 
 
+def parse(args):
+    """The settings before any are derived for a number of ranks."""
+    return read_sources(flags(args), None).settings.config
+
+
 def policy_of(run):
     config = saved_config(run)
     task = make_simulators(dataclasses.replace(config.environment, simulators=1), 1)
@@ -71,8 +77,6 @@ def test_it_has_no_history_whatever_a_preset_says_today(run):
     assert saved_config(run).environment.history_lengths == (0, 0)
     stored = newest(run).facts.config["environment"]
     assert (stored["history"], stored["action_history"]) == (0, None)
-    # A user's file of that format still leaves it to the preset that it extends.
-    assert migration.upgrade_config({"format": 3, "environment": {}}, complete=False) == {"environment": {}}
 
 
 def test_the_atari_network_of_the_first_layout(first):
@@ -91,8 +95,10 @@ def test_the_atari_network_of_the_first_layout(first):
 def test_training_continues_as_under_its_release(run, one_mpi):
     """That takes the optimiser's state, the learning rate, the simulators and the meaning of actions."""
     before, config = contents(run, "**/*.h5") | contents(run, "*.toml"), saved_config(run)
-    done = one_mpi.run(2, "-m", "gala_mpi", "train", "--resume", str(run), "--total-steps", "4608")
-    assert done.returncode == 0 and done.stdout.count("changed:") == 1, done.stderr
+    # The first release scaled the rate of independent ranks by all 16 simulators, which leaves it as it is.
+    unscaled = ["--learning-rate-scaling=none"] if run.parent.name == FIRST else []
+    done = one_mpi.run(2, "-m", "gala_mpi", "train", "--resume", str(run), "--total-steps", "4608", *unscaled)
+    assert done.returncode == 0 and done.stdout.count("changed:") == 1 + len(unscaled), done.stderr
     for rank in range(2):
         now, then = newest(run, rank), newest(run.parent / "continued", rank)
         for name in ("update", "agent_steps", "episodes", "best_return"):
@@ -101,7 +107,7 @@ def test_training_continues_as_under_its_release(run, one_mpi):
             np.testing.assert_allclose(now.tensors[name], values, rtol=1e-3, atol=1e-5, err_msg=name)
     assert before.items() <= contents(run).items()
     # The next resume reads the current format, which must say the same.
-    assert tomllib.loads((run / "config.2.toml").read_text())["format"] == migration.CONFIG_FORMAT
+    assert tomllib.loads((run / "config.2.toml").read_text())["format"] == CONFIG_FORMAT
     assert dataclasses.replace(saved_config(run), run=config.run) == config
     assert read_run(run).table("updates").groupby("segment")["update"].max().tolist() == [16, 32, 36]
 
@@ -144,7 +150,7 @@ def test_the_analysis_scripts_join_the_segments(script, table, first):
 
 
 def test_every_setting_has_a_value_for_old_runs(first):
-    """A new setting needs an entry in `migration`."""
+    """A new setting needs an entry in `settings.upgrade`."""
     stored = newest(first).facts.config
     for section, defaults in TrainConfig().as_dict().items():
         assert stored[section].keys() == defaults.keys()
@@ -156,15 +162,14 @@ def test_an_old_configuration_is_a_preset_with_or_without_its_header(run):
     path, config = run / "config.1.toml", saved_config(run)
     assert not config.environment.scale_actions and config.policy.hidden == (5, 3)
     assert as_toml(load_preset(str(path))) == as_toml(config)
-    edit(run, migration.CONFIG_HEADER, "")
+    edit(run, CONFIG_HEADER, "")
     assert as_toml(load_preset(str(path))) == as_toml(config)
 
 
-def test_a_hand_written_preset_has_the_current_defaults_unless_it_names_format_1():
-    text = "[learner]\nhidden = [32, 32]\n"
-    config = read_config(text, "preset", "mine")
-    assert config.policy.hidden == (32, 32) and config.environment.scale_actions
-    assert not read_config(f"format = 1\n{text}", "preset", "mine").environment.scale_actions
+@pytest.mark.parametrize("version", [1, 3])
+def test_a_hand_written_preset_has_the_current_defaults_whatever_format_it_names(version, tmp_path):
+    (tmp_path / "mine.toml").write_text(f'format = {version}\n[learner]\nalgorithm = "model-based"\n')
+    assert as_toml(load_preset(str(tmp_path / "mine.toml"))) == as_toml(load_preset("model-based"))
 
 
 @of_format_1
@@ -197,11 +202,10 @@ def test_an_old_run_loses_no_work_by_its_old_defaults_and_as_a_preset_rounds_no_
     resumed = parse(["--resume", str(run)])
     assert resumed.environment.max_env_restarts is resumed.record.checkpoint_every_s is None
     assert resumed.environment.float32_history
-    assert not parse(["--preset", str(run / "config.1.toml"), "--history", "2"]).environment.float32_history
-
-
-def test_a_repeated_preset_keeps_the_rate_of_independent_ranks(first):
-    assert parse(["--resume", str(first), "--preset", "gala-atari"]).learner.learning_rate_scaling == "sqrt-all"
+    new = parse(["--preset", str(run / "config.1.toml"), "--history", "2"])
+    assert (new.environment.float32_history, new.learner.variance_floor) == (False, "relative")
+    continued = parse(["--init-from", str(run), "--env", resumed.environment.env, "--algorithm", resumed.learner.algorithm])
+    assert continued.environment.float32_history and continued.learner.variance_floor == resumed.learner.variance_floor
 
 
 def test_arguments_that_were_text_stay_text(tmp_path):

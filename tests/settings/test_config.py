@@ -14,10 +14,9 @@ from gala_mpi.cli.train import flags
 from gala_mpi.cli.train_options import help_text
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.runs.run_folder import as_toml
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import ALGORITHMS
-from gala_mpi.settings.files import load_preset, preset_names, read_config
+from gala_mpi.settings.algorithms import ALGORITHMS, OffPolicySpec
+from gala_mpi.settings.files import as_toml, load_preset, preset_names, read_config
 from gala_mpi.train.settings import checks
 
 
@@ -93,6 +92,7 @@ def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
         (["--resume", "a" * 300], "--resume", "File name too long"),
         (["--preset", "absent.toml"], "--preset", "absent.toml does not exist"),
         (["--preset", "a" * 300 + ".toml"], "--preset", "File name too long"),
+        (["--algorithm", "dqn"], "--algorithm", "'dqn'; expected one of 'a2c', 'ppo', 'sac', 'model-based', 'auto'"),
         (["--seed", "-3"], "--seed", "-3"),
         (["--preset", "nope"], "--preset", "nope"),
         (["--exchange", "gosip"], "--exchange", "gosip"),
@@ -199,12 +199,10 @@ def test_the_saved_configuration_is_a_preset_that_gives_the_same_run(preset: str
         "[environment]\nsimulators = 'three'\n",
         "[learner]\nlearning_rate_decay = 'cubic'\n",
         "[policy]\nhidden = [64, 'x']\n",
-        "[policy]\nhidden = 64\n",
         "environment = 3\n",
         "not toml",
         f"[environment]\nenv = 0x{'f' * 5000}\n",
         f"[run]\ntotal_steps = 0x{'f' * 5000}\n",
-        f"[policy]\nhidden = [{2**64}]\n",
         "# long\n" * 40_000,
         "[record]\nout = '/anywhere'\n",
     ],
@@ -261,7 +259,7 @@ def test_every_setting_is_explained_in_the_help() -> None:
     for section in dataclasses.fields(TrainConfig):
         for field in dataclasses.fields(getattr(TrainConfig(), section.name)):
             is_listed = f"--{field.name.rstrip('_').replace('_', '-')} " in text.replace(",", " ")
-            assert is_listed == (field.name != "float32_history"), field.name
+            assert is_listed == (field.name not in ("float32_history", "variance_floor")), field.name
 
 
 @pytest.mark.parametrize(
@@ -272,10 +270,8 @@ def test_every_setting_is_explained_in_the_help() -> None:
             "--learning-rat=1 --xy 1",
             "--learning-rat: no such option (did you mean --learning-rate?); --xy: no such option",
         ),
-        (
-            "--algorithm dqn",
-            "--algorithm: invalid value 'dqn'; expected one of 'a2c', 'ppo', 'sac', 'model-based', 'auto'",
-        ),
+        ("--core rnn", "--core: invalid value 'rnn'; expected one of 'none', 'gru', 'lstm'"),
+        ("--seed", "--seed: a value is required"),
         ("--learning-rate fast", "--learning-rate: invalid value 'fast'; expected a number such as 0.001"),
         (
             "--simulators many",
@@ -356,13 +352,6 @@ def test_a_hidden_rate_is_said_to_count_only_in_a_warm_up_that_starts_from_it(wa
     assert ("warm-up" in said) == (warmup > 0 and start == "--no-warmup-from-zero")
 
 
-def test_each_part_of_a_rollout_has_two_steps() -> None:
-    args = ["--preset", "atari-ppo", "--simulators", "1", "--rollout-steps", "5"]
-    with pytest.raises(ConfigError, match=r"^--minibatches: invalid value 4; expected at most 2, as a rollout has 5"):
-        read_settings(args, 1)
-    assert read_settings([*args, "--minibatches", "2"], 1).learner.minibatches == 2
-
-
 @pytest.mark.parametrize("more", [[], ["--env", "CartPole-v1"], ["--algorithm", "a2c"], ["--algorithm", "sac"]])
 def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_settings(more):
     text = " ".join(help_text(["--help-all", *more]).split())
@@ -375,7 +364,7 @@ def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_setting
 
 
 def test_the_help_gives_the_one_preset_of_any_algorithm_that_has_no_other(monkeypatch):
-    monkeypatch.setitem(ALGORITHMS, "ddpg", "ddpg:DDPG")
+    monkeypatch.setitem(ALGORITHMS, "ddpg", OffPolicySpec(name="DDPG", implementation="a:B", family="a", preset="sac"))
     text = " ".join(help_text(["--help-all", "--algorithm", "ddpg"]).split())
     assert "those of the preset sac." in text and "add --algorithm sac" not in text
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import subprocess
@@ -19,8 +20,10 @@ from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.eval.options import EvalOptions
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
-from gala_mpi.settings import TrainConfig, arguments, settings, spellings
-from gala_mpi.settings.files import load_preset, read_config
+from gala_mpi.settings import TrainConfig, spellings
+from gala_mpi.settings.schema import list_settings
+from gala_mpi.cli import arguments
+from gala_mpi.settings.files import load_preset
 from gala_mpi.train.settings.checks import read_settings
 
 EDGES = [(0, 1, 0.25), (1, 2, 0.125), (2, 0, 0.75)]
@@ -75,7 +78,7 @@ def test_names_of_files_and_code_keep_their_spelling(tmp_path: Path, monkeypatch
     monkeypatch.chdir(tmp_path)
     Path("Ring").touch()
     args = ["--out", "1e6", "--topology", "Ring", "--network", "My:Net", "--env-kwargs", "lr=1,2", "--env", "10M"]
-    found = arguments.read(TrainConfig, "train", args)
+    found = arguments.read_flags(TrainConfig, "train", args)
     assert list(found.values()) == [Path("1e6"), "Ring", "My:Net", ("lr=1,2",), "10M"]
 
 
@@ -88,15 +91,21 @@ def test_an_ambiguous_number_is_not_guessed(args: str) -> None:
 
 
 def test_spellings_name_settings_that_exist_and_hide_none() -> None:
-    names = {*settings.hints(TrainConfig), *settings.hints(EvalOptions)}
+    names = {*list_settings(TrainConfig), *list_settings(EvalOptions)}
     assert {*spellings.ALIASES, *spellings.RELATED.values()} <= names
     assert not names & {alias for aliases in spellings.ALIASES.values() for alias in aliases}
     assert set(spellings.NAMED_CHOICES["topology"]) == set(TOPOLOGIES)
 
 
-def test_a_preset_takes_the_same_spellings() -> None:
+def loaded(folder: Path, text: str) -> TrainConfig:
+    (folder / "mine.toml").write_text(text)
+    with contextlib.chdir(folder):
+        return load_preset("mine.toml")
+
+
+def test_a_preset_takes_the_same_spellings(tmp_path: Path) -> None:
     text = '[Run]\ntotal-steps = 1e6\nseed = "2k"\n[learner]\nLR = "3e-4"\noptimizer = "Adam"\n[policy]\nhidden = "8,4"'
-    config = read_config(f"{text}\n[environment.env_kwargs]\nlr = 1_0.5\n", "preset", "mine.toml")
+    config = loaded(tmp_path, f"{text}\n[environment.env_kwargs]\nlr = 1_0.5\n")
     assert (config.run.total_steps, type(config.run.total_steps), config.run.seed) == (10**6, int, 2000)
     assert (config.learner.learning_rate, config.learner.optimiser, config.policy.hidden) == (3e-4, "adam", (8, 4))
     assert config.environment.keywords == {"lr": 10.5}
@@ -119,9 +128,9 @@ def test_a_preset_takes_the_same_spellings() -> None:
     ],
     ids=lambda text: text[:30],
 )
-def test_a_wrong_preset_gets_a_short_line_with_the_remedy(text: str, said: str) -> None:
+def test_a_wrong_preset_gets_a_short_line_with_the_remedy(text: str, said: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as refusal:
-        read_config(text, "preset", "mine.toml")
+        loaded(tmp_path, text)
     assert said in str(refusal.value) and "\n" not in str(refusal.value) and len(str(refusal.value)) < 300
 
 

@@ -14,7 +14,6 @@ import pytest
 from settings_cases import HERE, SPACES, lay_out, resolved
 
 from gala_mpi.errors import UsageError
-from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import preset_names
@@ -47,7 +46,7 @@ FLAGS = f"""
 --env Pendulum-v1 --num-envs 3 --n-steps 8
 --env Pendulum-v1 --simulators 3 --total-simulators 8
 --env Pendulum-v1 --rollout-steps 8 --batch-steps None
---env Pendulum-v1 --hidden 8 --hidden=256 32 --out None
+--env Pendulum-v1 --hidden 8 --hidden=256,32 --out None
 --env Pendulum-v1 --from-spaces --profile --no_profile
 --env Pendulum-v1 --exchange allreduce --workers 2 --simulator-groups 2
 --env Pendulum-v1 --exchange None --no-interleave --core lstm
@@ -56,7 +55,6 @@ FLAGS = f"""
 --preset None
 --preset plain.toml
 --preset plain.toml --env-kwargs g=1 --log-info b
---preset first.toml
 --preset job.toml --total-steps 10k
 --preset job.toml --lr 0.01 --simulators 2
 --preset code.toml
@@ -140,7 +138,7 @@ def outcome(case):
         except UsageError as error:
             found[ranks] = f"refuses {str(error).partition(':')[0]}"
             continue
-        now = flat(config) | {"rate": f"{learning_rate(config, ranks):.4g}", "clip": f"{clip_factor(config, ranks):.3}"}
+        now = flat(config) | {"rate": f"{learning_rate(config, ranks):.4g}"}
         found[ranks], before = {name: value for name, value in now.items() if value != before.get(name)}, now
     return json.loads(json.dumps(found).replace(str(Path.cwd()), "."))
 

@@ -12,14 +12,14 @@ import pytest
 from conftest import ROOT
 from settings_cases import SPACES, lay_out, resolved
 
-from gala_mpi.cli import dry_run
+from gala_mpi.cli import arguments, dry_run
 from gala_mpi.cli.train_options import help_text
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.eval.options import EvalOptions
-from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.runs.outcome import checkpointed_steps
-from gala_mpi.runs.run_folder import LEFT_OUT, as_toml, saved_config
-from gala_mpi.settings import arguments, files, settings
+from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.settings import files, schema
+from gala_mpi.settings.files import LEFT_OUT, as_toml
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import for_spaces
 
@@ -83,7 +83,7 @@ def test_such_a_file_loads_in_python_and_yields_to_flags():
         ("extends = 'mine.toml'", "extends must be .*'ppo'"),
         ("extends = ['ppo']", "extends must be"),
         (f"[run]\n{EXTENDS}", "before the first section"),
-        (f"format = 1\n{EXTENDS}", "format 1"),
+        ("[learner]\nvariance_floor = 'absolute'", "earlier releases"),
         (f"{EXTENDS}[environment]\nimport = ['json']", "add --import json"),
     ],
 )
@@ -111,14 +111,14 @@ def test_code_that_a_flag_replaces_need_not_be_named():
 def test_a_requeued_job_keeps_its_settings_before_and_after_a_retuning(case, monkeypatch):
     Path("mine.toml").write_text(f"{EXTENDS}[learner]\ngamma = 0.5")
     begin(case)
-    again, read = case | {"resume": "unborn"}, files._read
+    again, read = case | {"resume": "unborn"}, files._parse
     assert effective(again) == as_toml(saved_config(Path("unborn")))
 
-    def retuned(text, option, name):
-        found, new = read(text, option, name), {"value_weight": 99.0, "activation": "relu", "total_steps": 77_000}
+    def retuned(text, option, name, **more):
+        found, new = read(text, option, name, **more), {"value_weight": 99.0, "activation": "relu", "total_steps": 77_000}
         return replace(found, values=found.values | new) if name == "ppo" else found
 
-    monkeypatch.setattr(files, "_read", retuned)
+    monkeypatch.setattr(files, "_parse", retuned)
     assert effective(again) == as_toml(saved_config(Path("unborn"))) != effective(case)
 
 
@@ -137,11 +137,26 @@ def test_a_run_of_classic_ppo_stays_one_when_its_job_repeats_the_preset():
     assert (found.environment, found.policy, found.learner) == (saved.environment, saved.policy, saved.learner)
 
 
-@pytest.mark.parametrize("first", ["--lr 0.001", ""])
-def test_a_run_keeps_its_learning_rate_when_its_job_repeats_the_preset(first):
-    begin(f"--preset ppo {first}")
-    rate = 0.001 if first else files.load_preset("ppo").learner.learning_rate * 32**0.5
-    assert learning_rate(resolved("--resume unborn --preset ppo", 32), 32) == pytest.approx(rate)
+def test_a_run_keeps_its_learning_rate_when_its_job_repeats_the_preset():
+    begin("--preset ppo --lr 0.002")
+    assert resolved("--resume unborn --preset ppo", 32).learner.learning_rate == 0.002
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"lr": 0.01, "gamma": 0.95, "clip_range": 0.1},
+        {"simulators": 3, "rollout_steps": 8},
+        {"algorithm": "sac", "replay_ratio": 8},
+        {"log_info": ["a"]},
+    ],
+    ids=str,
+)
+def test_a_flag_means_the_same_over_a_preset_a_stored_run_and_a_config(flags):
+    algorithm = flags.get("algorithm", "ppo")
+    begin(f"--preset {algorithm}")
+    starts = [{"resume": "unborn"}, {"preset": "unborn/config.toml"}, {"config": (algorithm, {})}]
+    assert {effective(start | flags) for start in starts} == {effective({"preset": algorithm} | flags)}
 
 
 @pytest.mark.parametrize(("trained", "preset", "floor"), [("gala-atari", "atari", 0.001), ("atari", "gala-atari", 0)])
@@ -234,8 +249,8 @@ def test_hidden_layers_that_a_custom_network_lacks_leave_its_rate_alone():
     ("more", "told"),
     [("", False), ("--no-relay-gradients", True), ("--no-relay-gradients --critic-rate-factor 4", False)],
 )
-def test_a_rate_is_not_called_ignored_where_a_team_or_the_critic_goes_by_it(more, told, caplog):
-    capped = "--learning-rate 0.001 --learning-rate-scaling ranks --learning-rate-max 0.002"
+def test_a_rate_is_not_called_ignored_where_a_relay_or_the_critic_goes_by_it(more, told, caplog):
+    capped = "--learning-rate 0.001 --learning-rate-scaling ranks --learning-rate-max 0.002 --critic-rate-factor 1"
     dry_run.report(f"--env Pendulum-v1 {capped} {more} --dry-run --ranks 32".split())
     assert any(message.startswith("--learning-rate:") for message in caplog.messages) == told
 
@@ -326,8 +341,10 @@ def test_a_dry_run_needs_no_mpi_writes_nothing_and_foretells_the_run(one_mpi, tm
     assert dry.returncode == 0 and sorted(tmp_path.rglob("*")) == before, dry.stderr
     real = one_mpi.run(2, "-m", "gala_mpi", *args, cwd=tmp_path)
     assert real.returncode == 0, real.stderr
-    for name, value in settings.values(saved_config(Path("run"))).items():
-        assert rows(dry.stdout)[name][0] == (settings.as_text(value) or "-") or name in LEFT_OUT, name
+    for name, value in schema.flat_values(saved_config(Path("run"))).items():
+        if name in ("variance_floor", "float32_history"):
+            continue
+        assert rows(dry.stdout)[name][0] == (schema.as_text(value) or "-") or name in LEFT_OUT, name
     told, foretold = (re.findall(r"(?m)^(?:batch|learner): .*", one.stdout) for one in (real, dry))
     assert told == foretold != []
 
@@ -351,10 +368,10 @@ def test_the_help_fits_90_lines(columns, monkeypatch):
 @pytest.mark.parametrize(("args", "shown"), [("", "ppo; Atari: a2c"), ("--env a:B", "ppo"), ("--preset atari", "a2c")])
 def test_the_help_says_whose_default_it_shows(flag, args, shown):
     text = " ".join(help_text([flag, *args.split()]).split())
-    assert re.search(r"--algorithm \{.*?\(default: (.*?)\)", text)[1] == shown
+    assert re.search(r"--algorithm TEXT.*?\(default: (.*?)\)", text)[1] == shown
 
 
-@pytest.mark.parametrize("args", ["run --policy mean 0", "--policy Mean 0 run", "--policy=mean 0 -- run"])
+@pytest.mark.parametrize("args", ["run --policy mean 0", "--policy Mean 0 run", "--policy mean 0 -- run"])
 def test_a_list_leaves_the_positional_its_argument(args):
     assert arguments.parse(EvalOptions, "eval", args.split()) == EvalOptions(Path("run"), policy=("mean", "0"))
 

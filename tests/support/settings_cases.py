@@ -1,4 +1,4 @@
-"""What several test modules share with test_outcomes.py."""
+"""Preset files and stored runs in a folder, and the settings that flags or keywords resolve to there."""
 
 import json
 import shlex
@@ -20,12 +20,11 @@ SPACES = Observations.of(spaces.Box(-1, 1, (3,))), Actions.of(spaces.Discrete(2)
 PLAIN = '[environment]\nenv = "Pendulum-v1"\nenv_kwargs = ["k=1,2"]\nlog_info = ["a"]\n[learner]\nalgorithm = "ppo"\n'
 FILES = {
     "plain": PLAIN,
-    "first": f"format = 1\n{PLAIN}",
     "job": '[environment]\nenv = "CartPole-v1"\ntotal_simulators = 16\n[policy]\nhidden = [128]\n'
     '[learner]\nalgorithm = "ppo"\ninterleave = true\noptimiser = "adam"\nbatch_steps = 2048\nnorm_reward = true\n'
     'learning_rate_scaling = "ranks"\nfrom_spaces = ["learning_rate", "normalise_observations"]\n',
     "code": '[environment]\nenv = "CartPole-v1"\nimport = ["json"]\n',
-    "small": '[environment]\nenv = "CartPole-v1"\nmax_env_restarts = 2\n[learner]\nhidden = [5, 3]\n',
+    "small": '[environment]\nenv = "CartPole-v1"\nmax_env_restarts = 2\n[policy]\nhidden = [5, 3]\n',
 }
 
 

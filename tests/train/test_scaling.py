@@ -24,7 +24,9 @@ from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings.files import load_preset
 from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
 from gala_mpi.train.settings.defaults import for_spaces
-from gala_mpi.train.settings.scaling import budget_warning, for_ranks, overridden
+from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.settings.derive import for_ranks
+from gala_mpi.train.settings.checks import read_settings
 
 RATE = load_preset("ppo").learner.learning_rate
 
@@ -37,7 +39,7 @@ RATE = load_preset("ppo").learner.learning_rate
         ("", 1024, (1, 32, RATE * 8, 0.6)),
         ("--exchange allreduce", 32, (1, 64, RATE, 0.6)),
         ("--exchange none", 32, (16, 128, RATE, 0.6)),
-        ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01, 0.1)),
+        ("--num-envs 3 --rollout-steps 5 --lr 0.01 --clip-range 0.1", 32, (3, 5, 0.01 * math.sqrt(32), 0.1)),
         ("--workers 2 --simulator-groups 2 --lr 1 --learning-rate-scaling ranks", 32, (4, 32, math.sqrt(32), 0.6)),
         ("--clip-range-final 0.1", 32, (1, 64, RATE * math.sqrt(32), 0.6)),
         ("--rollout-steps 8 --batch-steps None --simulators 2 --total-simulators None", 1, (2, 8, RATE, 0.6)),
@@ -54,8 +56,8 @@ RATE = load_preset("ppo").learner.learning_rate
         ("--env ALE/Pong-v5", 32, (2, 5, 0.004, 0.2)),
         ("--env ALE/Pong-v5 --learning-rate-max 0.01", 32, (2, 5, 0.00792, 0.2)),
         ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.004, 0.2)),
-        ("--preset atari-ppo --total-simulators 64 --rollout-steps 5", 64, (2, 5, 0.00025, 0.1)),
-        ("--preset atari-ppo --total-simulators 64 --core lstm", 32, (4, 128, 0.00025, 0.1)),
+        ("--preset atari-ppo --total-simulators 64 --rollout-steps 5", 64, (1, 5, 0.00025, 0.1)),
+        ("--preset atari-ppo --total-simulators 64 --core lstm", 32, (2, 128, 0.00025, 0.1)),
         ("--preset gala-atari", 4, (16, 5, 0.0014, 0.2)),
         ("--algorithm a2c", 4, (4, 8, 0.002, 0.2)),
     ],
@@ -80,9 +82,9 @@ def test_a_setting_of_the_job_and_its_twin_of_a_rank_exclude_each_other():
         configured("--batch-steps 512 --rollout-steps 8")
 
 
-def test_a_value_that_a_preset_sets_in_vain_is_named():
-    config = configured("", 2)
-    (warning,) = overridden(config, for_ranks(config, 4))
+def test_a_value_that_a_config_sets_in_vain_is_named(caplog):
+    read_settings({}, 4, configured("", 2))
+    (warning,) = caplog.messages
     assert "simulators = 8 becomes 4" in warning
 
 
