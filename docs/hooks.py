@@ -12,15 +12,9 @@ from typing import TYPE_CHECKING, Any
 from mkdocs.structure.files import File
 
 from gala_mpi import exit_codes
-from gala_mpi.cli.train_options import TrainOptions, defaults
-from gala_mpi.diagnostics.bench.command import BenchOptions
-from gala_mpi.diagnostics.doctor.command import DoctorOptions
-from gala_mpi.diagnostics.status import StatusOptions
-from gala_mpi.diagnostics.topology.command import TopologyOptions
-from gala_mpi.diagnostics.watch.command import WatchOptions
-from gala_mpi.evaluation.check.command import CheckOptions
-from gala_mpi.evaluation.eval.options import EvalOptions
-from gala_mpi.export.command import ExportOptions
+from gala_mpi.cli.arguments import default_text, explanation, group_settings, synopsis
+from gala_mpi.cli.main import COMMANDS
+from gala_mpi.cli.train_options import defaults
 from gala_mpi.runs.schema import EVENTS, READING, TABLES
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import load_preset, preset_names
@@ -58,32 +52,22 @@ def configuration() -> Iterator[str]:
     yield ""
     yield "This page is generated from the fields in `gala_mpi/settings/` and the other commands' options."
     yield "[Settings and presets](../settings.md) says which value wins, and how to write a preset."
-    about, shown = defaults({})
+    about, of_train = defaults({})
     yield about
-    commands = (
-        ("train", TrainOptions),
-        ("check", CheckOptions),
-        ("doctor", DoctorOptions),
-        ("status", StatusOptions),
-        ("watch", WatchOptions),
-        ("eval", EvalOptions),
-        ("export", ExportOptions),
-        ("topology", TopologyOptions),
-        ("bench", BenchOptions),
-    )
-    for command, options in commands:
-        yield f"\n## gala-mpi {command}"
-        for section in settings.sections(options, shown if command == "train" else None):
-            if command == "train":
-                yield f"\n### {section.name}"
-            yield f"\n{section.meaning}"
-            yield from table(
-                ("setting", "default", "meaning"),
-                (
-                    (f"`{one.option}`", f"`{one.default}`" if one.default else "", one.meaning)
-                    for one in section.settings
-                ),
-            )
+    for name, command in COMMANDS.items():
+        if not command.options:
+            continue
+        yield f"\n## gala-mpi {name}"
+        for title, settings in group_settings(getattr(command.load(), command.options)).items():
+            if name == "train":
+                yield f"\n### {title}"
+            yield f"\n{inspect.getdoc(settings[0].owner)}"
+            rows = []
+            for setting in settings:
+                default = default_text(setting, of_train if name == "train" else {})
+                shown = "required" if setting.is_required else default and f"`{default}`"
+                rows.append((f"`{synopsis(setting)}`", shown, explanation(setting)))
+            yield from table(("setting", "default", "meaning"), iter(rows))
     yield "\n## Presets\n"
     yield "The table has all settings in which a preset differs from `gala-atari`, which has the fields' defaults."
     plain = TrainConfig().as_dict()

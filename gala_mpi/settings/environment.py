@@ -20,6 +20,12 @@ def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
+def check_named_once(env: str | None, env_command: str | None) -> None:
+    """Raise ConfigError if the user has given both a command and the name of another environment."""
+    if env_command and env not in (None, "solver"):
+        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+
+
 def named_environment(values: Mapping[str, Any]) -> EnvironmentConfig:
     """Return the environment that some settings name, with defaults for all that do not identify it."""
     return EnvironmentConfig(**{name: values[name] for name in ("env", "env_command", "wrapper") if name in values})

@@ -15,7 +15,7 @@ from gala_mpi.settings.action_changes import changes_in_words, same_changes
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.config import TrainConfig
 from gala_mpi.settings.derive import default_lambda
-from gala_mpi.settings.environment import EnvironmentConfig, named_environment
+from gala_mpi.settings.environment import EnvironmentConfig, check_named_once, named_environment
 from gala_mpi.settings.files import SETTINGS, Preset, load_preset, preset_names, preset_settings, read_preset
 from gala_mpi.settings.keywords import merged_keywords
 from gala_mpi.settings.marks import STORED
@@ -58,8 +58,7 @@ def apply_flags(
         resumed: The settings of the run that is resumed.
         read_trained: Reads the settings of the run of --init-from. Without it, that setting has no effect.
     """
-    if flags.get("env_command") and flags.get("env") not in (None, "solver"):
-        raise ConfigError.because("env_command", "--env and --env-command are mutually exclusive")
+    check_named_once(flags.get("env"), flags.get("env_command"))
     preset = read_preset(flags["preset"]) if flags.get("preset") else None
     of_file = preset.values if preset and not preset.is_complete else {}
     given = {**of_file, **flags}

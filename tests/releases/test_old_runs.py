@@ -204,7 +204,9 @@ def test_an_old_run_loses_no_work_by_its_old_defaults_and_as_a_preset_rounds_no_
     assert resumed.environment.float32_history
     new = parse(["--preset", str(run / "config.1.toml"), "--history", "2"])
     assert (new.environment.float32_history, new.learner.variance_floor) == (False, "relative")
-    continued = parse(["--init-from", str(run), "--env", resumed.environment.env, "--algorithm", resumed.learner.algorithm])
+    continued = parse(
+        ["--init-from", str(run), "--env", resumed.environment.env, "--algorithm", resumed.learner.algorithm]
+    )
     assert continued.environment.float32_history and continued.learner.variance_floor == resumed.learner.variance_floor
 
 

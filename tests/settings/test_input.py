@@ -13,6 +13,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from gala_mpi.cli import arguments
 from gala_mpi.cli.train import parse
 from gala_mpi.diagnostics.topology.command import report
 from gala_mpi.diagnostics.topology.measures import measure
@@ -21,9 +22,8 @@ from gala_mpi.evaluation.eval.options import EvalOptions
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
 from gala_mpi.settings import TrainConfig, spellings
-from gala_mpi.settings.schema import list_settings
-from gala_mpi.cli import arguments
 from gala_mpi.settings.files import load_preset
+from gala_mpi.settings.schema import list_settings
 from gala_mpi.train.settings.checks import read_settings
 
 EDGES = [(0, 1, 0.25), (1, 2, 0.125), (2, 0, 0.75)]

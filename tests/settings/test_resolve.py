@@ -115,7 +115,10 @@ def test_a_requeued_job_keeps_its_settings_before_and_after_a_retuning(case, mon
     assert effective(again) == as_toml(saved_config(Path("unborn")))
 
     def retuned(text, option, name, **more):
-        found, new = read(text, option, name, **more), {"value_weight": 99.0, "activation": "relu", "total_steps": 77_000}
+        found, new = (
+            read(text, option, name, **more),
+            {"value_weight": 99.0, "activation": "relu", "total_steps": 77_000},
+        )
         return replace(found, values=found.values | new) if name == "ppo" else found
 
     monkeypatch.setattr(files, "_parse", retuned)

@@ -21,12 +21,12 @@ from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
+from gala_mpi.settings.derive import for_ranks
 from gala_mpi.settings.files import load_preset
 from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
+from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.scaling import budget_warning
-from gala_mpi.settings.derive import for_ranks
-from gala_mpi.train.settings.checks import read_settings
 
 RATE = load_preset("ppo").learner.learning_rate
 
