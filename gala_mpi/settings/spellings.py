@@ -90,7 +90,9 @@ def _parse_item(setting: Setting, value: object) -> object:
     if value == "":
         # It may come from a shell variable that is not set. As a path it would be the current folder.
         raise ConfigError(setting.name, value, "a value")
-    spelled = _parse_text(setting, str(value)) if isinstance(value, str | float) else value
+    # A float such as 1e6 may stand for a whole number.
+    is_text = isinstance(value, str) or (isinstance(value, float) and {int, float} & set(setting.kinds))
+    spelled = _parse_text(setting, str(value)) if is_text else value
     if isinstance(spelled, Path) and Path in setting.kinds:
         return spelled
     try:

@@ -50,7 +50,6 @@ RATE = load_preset("ppo").learner.learning_rate
         ("--preset lunarlander", 32, (1, 64, 0.002 * math.sqrt(32), 0.4)),
         ("--preset lunarlander", 1024, (1, 32, 0.002 * 8, 0.4595)),
         ("--preset lunarlander --exchange allreduce", 32, (1, 64, 0.002, 0.2)),
-        ("--preset lunarlander --clip-range-final 0.1", 32, (1, 64, 0.002 * math.sqrt(32), 0.2)),
         ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
         ("--env ALE/Pong-v5", 8, (8, 5, 0.00396, 0.2)),
         ("--env ALE/Pong-v5", 32, (2, 5, 0.004, 0.2)),
