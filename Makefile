@@ -43,7 +43,7 @@ INSTALLER ?= pip
 # pip would compile on one core, the packages' own tests included. Some packages ship files for other versions of Python.
 COMPILE := -W ignore -m compileall -qq -j 0 -x '/tests/' $(VENV)/lib || true
 PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
-SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/*)
+SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/* src/*/*)
 
 .PHONY: demo setup style quick check test test-rest test-all levels mpis lint dist sanitize compilers docs docs-serve clean
 
