@@ -29,7 +29,7 @@ TERMS = {
     "interleaved ppo": (ppo_losses, "total_loss"),
 }
 ADVICE = (
-    "The loss in losses.py differs from its copy in src/dense.c, which trains the default networks. "
+    "The loss in losses.py differs from its copy in src/learning/dense.c, which trains the default networks. "
     f"Set {AUTOGRAD_VARIABLE}=1 to train with the Python loss, or make the same change in C.\n"
 )
 

@@ -8,7 +8,7 @@ from functools import cached_property
 
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
@@ -35,7 +35,7 @@ class Descent:
             return self._graph.replay()
         data = self._optimiser.data
         grad = self._optimiser.grad
-        grad_norm = math.sqrt(_native.squared_norm(self._grad))
+        grad_norm = math.sqrt(_learning.squared_norm(self._grad))
         if grad_norm + 1e-6 > 0.99 * self._max_norm:
             # Far slower on a small network. But its rounding enters the step, and so the result that a seed gives.
             grad_norm = torch.linalg.vector_norm(grad).item()

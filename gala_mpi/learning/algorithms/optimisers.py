@@ -13,7 +13,7 @@ from typing import ClassVar, TypeVar
 
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.learning.rollout.engine import Array
 from gala_mpi.settings import LearnerConfig
 
@@ -107,7 +107,7 @@ class RMSprop(Optimiser):
 
     def _step(self, scale: float, learning_rate: float) -> None:
         for (data, grad, square), factor in self._arrays:
-            _native.rmsprop(
+            _learning.rmsprop(
                 data, grad, square, scale, factor * learning_rate, self._config.rmsprop_alpha, *self._epsilons
             )
 
@@ -143,7 +143,9 @@ class Adam(Optimiser):
         config = self._config
         rate, epsilon = self._corrected(learning_rate, float(self._steps[0]))
         for (data, grad, mean, square), factor in self._arrays:
-            _native.adam(data, grad, mean, square, scale, factor * rate, config.adam_beta1, config.adam_beta2, epsilon)
+            _learning.adam(
+                data, grad, mean, square, scale, factor * rate, config.adam_beta1, config.adam_beta2, epsilon
+            )
 
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
         config = self._config

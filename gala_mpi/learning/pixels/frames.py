@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
@@ -80,7 +80,7 @@ class NormalisedFrames(Inputs):
             inputs.copy_(self.of(observations))
         else:
             by = self._mean.numpy(), self._factor.numpy(), FARTHEST
-            _native.normalise_frames(observations.numpy(), as_buffer(inputs), *by)
+            _learning.normalise_frames(observations.numpy(), as_buffer(inputs), *by)
 
 
 def normalise_frames(policy: Policy, observations: Observations, moments: npt.NDArray[np.float64]) -> None:

@@ -22,7 +22,7 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.pixels.tape import WEIGHTED, serves
 from gala_mpi.learning.policies.networks import Policy
@@ -110,10 +110,10 @@ class Centring:
     def _by_kernel(self) -> Iterator[None]:
         means = np.split(self._means.astype(np.float32), np.cumsum(self._widths[:-1], dtype=int))
         for mean, arrays in zip(means, self._arrays, strict=True):
-            _native.centre(mean, *arrays)
+            _learning.centre(mean, *arrays)
         yield
         for mean, (weight, bias, *_) in zip(means, self._arrays, strict=True):
-            _native.centre(-mean, weight, bias)
+            _learning.centre(-mean, weight, bias)
 
     def _by_torch(self) -> Iterator[None]:
         means = torch.split(torch.from_numpy(self._means).to(self._layers[0].weight), self._widths)

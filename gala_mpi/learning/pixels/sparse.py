@@ -1,8 +1,8 @@
 """The tape's fast path for stacks of frames: a convolutional body that skips what did not change, and ReLU's zeros.
 
 The parameters stand still during a rollout, so a convolution's output follows from that of the step before and the
-inputs that differ (`src/delta.c`). Outputs and gradients are autograd's, up to rounding. Nothing is carried from one
-rollout to the next, and the choice of this path depends on no clock, so runs stay reproducible. All is local.
+inputs that differ (`src/learning/delta.c`). Outputs and gradients are autograd's, up to rounding. Nothing is carried
+from one rollout to the next, and the choice of this path depends on no clock, so runs stay reproducible.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from gala_mpi import _native
+from gala_mpi import _learning, _native
 from gala_mpi.learning.policies.bodies import CHAINS
 from gala_mpi.learning.policies.networks import Policy
 
@@ -123,8 +123,8 @@ class SparseBody:
         """Of each convolution, the mean input (1, channels) in the first step."""
 
     @cached_property
-    def _chain(self) -> object:
-        return _native.delta_chain(*self._shape)
+    def _chain(self) -> _learning.DeltaChain:
+        return _learning.DeltaChain(*self._shape)
 
     def suits(self, observations: torch.Tensor) -> bool:
         """Whether a rollout that begins with these observations (n, ...) should take this path."""
@@ -148,21 +148,23 @@ class SparseBody:
         assert scaling is not None
         *convolutions, weight, bias = self._values
         features = self._features[rows]
-        _native.delta_forward(self._chain, rows.start, convolutions, *scaling, observations.numpy(), features)
-        _native.linear_forward(features, weight, bias, self._hidden[rows])
+        self._chain.forward(rows.start, convolutions, *scaling, observations.numpy(), features)
+        _learning.linear_forward(features, weight, bias, self._hidden[rows])
         if rows.stop == self._count:
-            _native.delta_means(self._chain, self._means)
+            self._chain.means(self._means)
 
     def backward(self, grad: torch.Tensor) -> None:
         """Add to the parameters' gradients, from that of the first `steps` * `count` rows of `hidden`."""
         *convolutions, weight, bias = (_in_memory_order(parameter.grad) for parameter in self._parameters)
         above = torch.ops.aten.threshold_backward(grad, torch.from_numpy(self._hidden[: len(grad)]), 0)
         torch.from_numpy(bias).add_(above.sum(0))
-        _native.linear_backward(self._features[: len(grad)], self._values[-2], above.numpy(), weight, self._by_features)
-        _native.delta_backward(self._chain, self._by_features, convolutions)
+        _learning.linear_backward(
+            self._features[: len(grad)], self._values[-2], above.numpy(), weight, self._by_features
+        )
+        self._chain.backward(self._by_features, convolutions)
 
     def active_filters(self) -> list[torch.Tensor]:
         """For each convolution but the last, (channels,): 0 for a filter that ReLU has kept at 0, else 1."""
         active = torch.empty(sum(self._channels))
-        _native.delta_active(self._chain, active.numpy())
+        self._chain.active(active.numpy())
         return list(torch.split(active, self._channels)[1:])

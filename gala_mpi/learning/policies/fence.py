@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi import _native
+from gala_mpi import _learning
 
 Array = npt.NDArray[Any]
 Report = Callable[[list[int], float, float, float], None]
@@ -139,7 +139,7 @@ class Fence:
 
     def outliers(self, rows: Array) -> Array | None:
         """Which values of rows (N, n) lie beyond the fence, or None if none does. They are noted for the report."""
-        if _native.all_within(rows, self.lower, self.upper):
+        if _learning.all_within(rows, self.lower, self.upper):
             return None
         beyond = self._beyond(rows)
         self._note(rows, beyond)
@@ -156,7 +156,7 @@ class Fence:
         self._rows += len(rows)
         if first < size:
             self._sample[first : self._rows] = rows[: size - first]
-        if not _native.all_within(rows, self._least, self._greatest):
+        if not _learning.all_within(rows, self._least, self._greatest):
             self._least = np.minimum(self._least, rows.min(0))
             self._greatest = np.maximum(self._greatest, rows.max(0))
         while self._next_sampled < self._rows:

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.envs.spaces import Observations
 
 BYTES = 255.0
@@ -75,6 +75,6 @@ class Inputs:
             and observations.dtype == torch.uint8
             and observations.device.type == "cpu"
         ):
-            _native.scale_frames(observations.view(-1, *self.shape).numpy(), as_buffer(inputs))
+            _learning.scale_frames(observations.view(-1, *self.shape).numpy(), as_buffer(inputs))
         else:
             inputs.copy_(self.of(observations))

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi import _native
+from gala_mpi import _learning
 
 Array = npt.NDArray[Any]
 
@@ -48,7 +48,7 @@ class RunningStatistics:
     def deviation(self) -> npt.NDArray[np.float64]:
         """The square root of the variances, (n,), above 0."""
         found = np.empty(len(self.mean))
-        _native.deviations(self.count, self.mean, self._squares, found, self._floor)
+        _learning.deviations(self.count, self.mean, self._squares, found, self._floor)
         return found
 
     @property
@@ -72,7 +72,7 @@ class RunningStatistics:
         if not len(rows):
             return
         rows = for_kernels(rows)
-        _native.update_moments(rows, self.count, self.mean, self._squares)
+        _learning.update_moments(rows, self.count, self.mean, self._squares)
         if self._guarded_updates:
             self._guard(rows)
 
@@ -85,14 +85,14 @@ class RunningStatistics:
         """Forget the statistics of some columns, which outliers have spoiled, and begin with `rows` (N, n) if given."""
         fresh = np.zeros_like(self._own)
         if rows is not None:
-            _native.update_moments(for_kernels(rows), *fresh)
+            _learning.update_moments(for_kernels(rows), *fresh)
         self._own[:, columns] = fresh[:, columns]
         self._moments[:, columns] = fresh[:, columns]
         self._restarted[columns] = True
         self._guarded_updates = GUARDED_UPDATES
 
     def _guard(self, rows: Array) -> None:
-        _native.update_moments(rows, *self._own)
+        _learning.update_moments(rows, *self._own)
         own_count, _, own_squares = self._own
         spoiled = self._restarted & (self._squares * own_count > SPOILED_VARIANCE * own_squares * self.count)
         self._moments[:, spoiled] = self._own[:, spoiled]

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.engine import Array, Choices, Minibatch, Terms
@@ -49,13 +49,15 @@ class Kernels:
     def values(self, inputs: torch.Tensor) -> torch.Tensor:
         """Values (...) of float32 inputs (..., features)."""
         values = np.empty(inputs.shape[:-1], np.float32)
-        _native.dense_values(self.network, inputs.contiguous().numpy(), values)
+        _learning.dense_values(self.network, inputs.contiguous().numpy(), values)
         return torch.from_numpy(values)
 
     def gradient(self, minibatch: Minibatch) -> Terms:
         """Overwrite the flat gradient with that of the minibatch, and return the TERMS."""
         columns, rows, weights = minibatch
-        return dict(zip(TERMS, _native.dense_gradient(self.network, *columns, rows, self._grad, weights), strict=True))
+        return dict(
+            zip(TERMS, _learning.dense_gradient(self.network, *columns, rows, self._grad, weights), strict=True)
+        )
 
 
 class Fused(Recomputation):
@@ -76,11 +78,11 @@ class Fused(Recomputation):
         shown = self._policy.inputs.of(observations) if self._images else observations
         inputs[:] = shown.numpy().reshape(inputs.shape)
         if t < len(noise):
-            _native.dense_act(self.kernels.network, inputs, noise[t], actions[t], log_probs[t])
+            _learning.dense_act(self.kernels.network, inputs, noise[t], actions[t], log_probs[t])
 
     def finish(self, choices: Choices) -> tuple[Array, ...]:
         """Compute the values of all T + 1 steps; returns inputs, actions and log-probabilities of the first T."""
-        _native.dense_values(self.kernels.network, self._inputs, self._values.numpy())
+        _learning.dense_values(self.kernels.network, self._inputs, self._values.numpy())
         return self._inputs[: -self._groups], *choices.arrays[1:]
 
     def log_probs(self, choices: Choices) -> torch.Tensor:

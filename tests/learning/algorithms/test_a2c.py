@@ -11,16 +11,17 @@ import gymnasium
 import numpy as np
 import pytest
 import torch
-from choices import LEARNERS, named
+from choices import named
 from gymnasium.vector import AutoresetMode
 from learners import Remembering, every_edge, make_learner, on_gradient, replace_graphs, small_learner, update
 from policies import atari, mlp
 from rollouts import rollout_of
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.rollout import Rollout
@@ -28,7 +29,8 @@ from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.
-for_each_choice = pytest.mark.parametrize("choice", LEARNERS, ids=named)
+CHOICES = [LearnerConfig(optimiser=name) for name in OPTIMISERS] + [LearnerConfig(algorithm="ppo", epochs=1)]
+for_each_choice = pytest.mark.parametrize("choice", CHOICES, ids=named)
 
 
 def hand_made() -> Rollout:
@@ -353,7 +355,9 @@ def test_a_short_gradient_is_left_as_it_is() -> None:
     flat = learner.flat
     losses = update(learner)
     assert (
-        losses.grad_norm == math.sqrt(_native.squared_norm(flat.grad.numpy())) == pytest.approx(float(flat.grad.norm()))
+        losses.grad_norm
+        == math.sqrt(_learning.squared_norm(flat.grad.numpy()))
+        == pytest.approx(float(flat.grad.norm()))
     )
     torch.testing.assert_close(learner.optimiser.state["mean_square"], (1 - config.rmsprop_alpha) * flat.grad.square())
 

@@ -108,7 +108,7 @@ def test_rollouts_have_the_noise_of_a_sensor_but_not_the_jumps_of_a_set_point():
 
 
 def test_exploration_falls_only_while_the_model_predicts_well():
-    learner = started()[0].learner
+    learner = started()[0]
     fit = fitted(single_steps(100, drift, tracking))
     sizes = []
     for change, reward in [(drift, tracking), (lambda states, *_: states, lambda states, actions: actions)]:
@@ -217,10 +217,10 @@ def test_it_controls_a_delayed_plant_after_300_steps_in_any_unit(unit):
 def test_the_policy_in_the_model_is_the_one_that_acts():
     algorithm, model = started()
     train(algorithm, 80)
-    learner = algorithm.learner
+    learner = algorithm
     rows, _ = learner.replay.newest(80)
     units = Units.of(rows, learner._layout)
-    windows = Experience(rows, np.arange(80), units, learner._simulators.actions, 1).windows
+    windows = Experience(rows, np.arange(80), units, learner.simulators.actions, 1).windows
     outputs, _ = model.actor(torch.from_numpy(learner.scales.observations(rows["observation"])))
     torch.testing.assert_close(learner._actor_in(units).means(windows), outputs[:, :1], atol=1e-4, rtol=0)
 
@@ -239,15 +239,15 @@ def test_autograd_trains_as_the_kernels_do(monkeypatch):
 def test_a_checkpoint_holds_the_model_and_its_evidence_unless_they_are_damaged():
     algorithm, _ = started()
     train(algorithm, 100)
-    state = algorithm.learner.state()
+    state = algorithm._model_state()
     resumed, _ = started()
-    fresh = {name: values.copy() for name, values in resumed.learner.state().items()}
+    fresh = {name: values.copy() for name, values in resumed._model_state().items()}
     assert not any(np.array_equal(fresh[name], state[name]) for name in state)
     for damaged in ({}, {name: values * np.nan for name, values in state.items()}, dict.fromkeys(state, np.ones(99))):
         resumed.restore(Saved(0, damaged, damaged, own=True, same_environment=True))
-        np.testing.assert_equal(resumed.learner.state(), fresh)
+        np.testing.assert_equal(resumed._model_state(), fresh)
     resumed.restore(Saved(0, state, state, own=True, same_environment=True))
-    np.testing.assert_equal(resumed.learner.state(), state)
+    np.testing.assert_equal(resumed._model_state(), state)
 
 
 class Unbounded(Tank):

@@ -34,7 +34,7 @@ def test_imagined_disturbances_keep_the_formula(task, caplog):
 def test_the_model_is_tested_on_the_first_own_steps_whatever_came_before():
     source, _ = started(learning_starts=10_000)
     train(source, 100)
-    rows = np.tile(source.learner.replay.newest(100)[0], 10)
+    rows = np.tile(source.replay.newest(100)[0], 10)
     algorithm, _ = started(replay_ratio=0.1)
     algorithm.refill(lambda: Earlier([rows], rows[:0], 0, 0))
     assert "sensor_error" in train(algorithm, 40)[-1].metrics

@@ -6,7 +6,7 @@ from known_rewards import settings_for
 from model_based_learners import ROW, started, train
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.learning.algorithms.base import Inherited
+from gala_mpi.learning.algorithms.base import Inherited, Saved
 from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
 
 pytestmark = pytest.mark.extended
@@ -45,8 +45,8 @@ def test_transitions_with_other_rewards_are_dropped_and_stay_so_after_a_resume(s
     # Displacement alone would leave 150.
     assert kept(heir) < 75
     resumed = heir_of(source)
-    resumed.learner.restore(heir.state())
-    assert resumed.learner.state()["inherited_transitions"] < 75
+    resumed.restore(Saved(1, heir.state(), {}, own=True, same_environment=True))
+    assert resumed.state()["inherited_transitions"] < 75
 
 
 def test_a_new_formula_prices_the_old_transitions(task, caplog):

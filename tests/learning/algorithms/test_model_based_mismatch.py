@@ -143,10 +143,9 @@ def test_noise_is_a_share_of_the_recent_deviation_and_spares_counters_and_bounds
 def test_only_the_rollouts_of_a_run_are_disturbed():
     def run(**given):
         algorithm, _ = started(learning_starts=20, replay_ratio=0.1, **given)
-        learner = algorithm.learner
-        learner._gradients.of_policy = lambda *parts: mismatches.append(parts[-1]) or 0.0
+        algorithm._gradients.of_policy = lambda *parts: mismatches.append(parts[-1]) or 0.0
         train(algorithm, 40)
-        return learner.replay.newest(40)[0][:20].tobytes()
+        return algorithm.replay.newest(40)[0][:20].tobytes()
 
     mismatches = []
     plain = run()

@@ -91,7 +91,7 @@ def test_three_in_five_targets_are_of_one_step(env, cautious_steps):
 
 
 def test_the_temperature_stays_bounded_if_the_target_entropy_is_out_of_reach(monkeypatch):
-    learner = started()[0].learner
+    learner = started()[0]
     monkeypatch.setitem(vars(HEURISTICS), "temperature_rate", 1.0)
     for gradient, bound in zip((1, -1), HEURISTICS.log_temperature_bounds, strict=True):
         for _ in range(50):
@@ -122,7 +122,7 @@ def test_a_resume_learns_and_counts_only_what_is_new(rewards, new):
     second.restore(Saved(1, first.state(), {}, True, True))
     second.advance(0.0, measure=False)
     assert second.growing_bytes > (20 + 30 * len(rewards)) * rows(0, 0).itemsize
-    assert second.optimisers["critics"].steps / 2 == second._context.statistics[0, 0] == 5 + new
+    assert second.optimisers["critics"].steps / 2 == second.context.statistics[0, 0] == 5 + new
 
 
 def in_other_units(env):
@@ -181,9 +181,8 @@ def test_it_learns_up_to_the_cap_while_a_worker_computes(tmp_path):
 def test_a_fixed_ratio_repeats_a_run_whatever_the_timing():
     found = []
     for pause_s in (0, 0.01):
-        loop = Loop()
-        loop.average_gradient = lambda enough=False, pause_s=pause_s: time.sleep(pause_s)
-        algorithm, model, simulators = started(loop, workers=2, replay_ratio=0.5)
+        algorithm, model, simulators = started(workers=2, replay_ratio=0.5)
+        algorithm.context.peers.average_gradient = lambda enough=False, pause_s=pause_s: time.sleep(pause_s)
         with closing(simulators):
             assert [algorithm.advance(0.0, measure=False).steps for _ in range(8)] == [2] * 8
         assert algorithm.optimisers["critics"].steps == 7

@@ -55,7 +55,7 @@ def differentiate():
 
 
 def assert_agreement(differentiate):
-    advice = "src/sac.c and sac/losses.py differ; change both"
+    advice = "src/learning/sac.c and sac/losses.py differ; change both"
     np.testing.assert_allclose(differentiate(Fused), differentiate(Autograd), rtol=1e-4, atol=1e-5, err_msg=advice)
 
 

@@ -1,7 +1,7 @@
-"""A2C's loss (Mnih et al. 2016, arXiv:1602.01783), with a function for each term. All are local.
+"""A2C's loss (Mnih et al. 2016, arXiv:1602.01783), with a function for each term.
 
-These functions define the loss. For small dense networks on a CPU, `src/dense.c` computes the same much faster, and
-they are not called. **To train with an edit to this file, set GALA_MPI_AUTOGRAD=1.**
+These functions define the loss. For small dense networks on a CPU, `src/learning/dense.c` computes the same much
+faster, and they are not called. **To train with an edit to them, set GALA_MPI_AUTOGRAD=1.**
 `tests/learning/test_references.py` fails while the two differ.
 
 Tensors are (T, N). Each term is a mean over the rows: their `weights` are 0 where a row is not valid, and sum to 1.

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.learning.algorithms.model_based import losses
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Outcomes, Starts, Stretches
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
@@ -54,15 +54,15 @@ def _differentiate(loss: torch.Tensor, network: Network) -> float:
 
 
 class Fused(Autograd):
-    """Gives the same results, up to rounding, by `src/imagine.c`. That takes the fields of each tuple in order."""
+    """Gives autograd's results, up to rounding, by `src/learning/imagine.c`, which takes each tuple's fields in order."""
 
     name = "fused kernels"
 
     def of_plant(self, plant: Plant, stretches: Stretches) -> float:
-        return _native.plant_gradient(_plant(plant), _arrays(stretches), plant.network.grad.numpy())
+        return _learning.plant_gradient(_plant(plant), _arrays(stretches), plant.network.grad.numpy())
 
     def of_reward(self, network: Network, outcomes: Outcomes) -> float:
-        return _native.reward_gradient(_array(network), _arrays(outcomes), network.grad.numpy())
+        return _learning.reward_gradient(_array(network), _arrays(outcomes), network.grad.numpy())
 
     def of_policy(
         self,
@@ -75,7 +75,7 @@ class Fused(Autograd):
     ) -> float:
         policy = _arrays([actor.network, actor.network.has_relu, *actor[1:]])
         given = _plant(plant), _arrays(reward), policy, _arrays(objective), _arrays(starts)
-        return _native.policy_gradient(*given, actor.network.grad.numpy(), mismatch and _arrays(mismatch))
+        return _learning.policy_gradient(*given, actor.network.grad.numpy(), mismatch and _arrays(mismatch))
 
 
 def _plant(plant: Plant) -> tuple[Any, ...]:

@@ -1,6 +1,6 @@
 """The three losses: of the plant's network, of the reward's network, and of the policy inside both. Local.
 
-These functions define the algorithm. `src/imagine.c` computes the same gradients faster, so an edit here changes
+These functions define the algorithm. `src/learning/imagine.c` computes the same gradients faster, so an edit changes
 training only under GALA_MPI_AUTOGRAD=1, and fails `test_model_based_losses.py` until the kernel follows it.
 
 A batch has N rows and T steps. There are D sensors and A actuators, and a window has W numbers.

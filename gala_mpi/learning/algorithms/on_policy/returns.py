@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 
 if TYPE_CHECKING:
     from gala_mpi.learning.rollout.rollout import Rollout
@@ -34,7 +34,7 @@ def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, val
     # A step that a restart has broken is worth its own value: the episode was truncated before it.
     returns = torch.where(steps.truncated & ~steps.valid, values[:-1], returns)
     if returns.is_cpu and returns.dtype == values.dtype == torch.float32:
-        _native.lambda_returns(continuing.numpy(), values.numpy(), trace, returns.numpy())
+        _learning.lambda_returns(continuing.numpy(), values.numpy(), trace, returns.numpy())
         return returns
     next_return = values[-1]
     for t in reversed(range(len(returns))):

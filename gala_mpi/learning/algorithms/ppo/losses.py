@@ -1,7 +1,7 @@
-"""PPO's loss (Schulman et al. 2017, arXiv:1707.06347), with a function for each term. All are local.
+"""PPO's loss (Schulman et al. 2017, arXiv:1707.06347), with a function for each term.
 
-These functions define the loss. For small dense networks on a CPU, `src/dense.c` computes the same much faster, and
-they are not called. **To train with an edit to this file, set GALA_MPI_AUTOGRAD=1.**
+These functions define the loss. For small dense networks on a CPU, `src/learning/dense.c` computes the same much
+faster, and they are not called. **To train with an edit to them, set GALA_MPI_AUTOGRAD=1.**
 `tests/learning/test_references.py` fails while the two differ.
 
 Tensors have one entry for each row of a minibatch. Each term is a mean over the rows: their `weights` are 0 where a
@@ -18,7 +18,7 @@ from gala_mpi.learning.rollout.engine import Terms
 
 
 class Coefficients(NamedTuple):
-    """The numbers in the loss, in the order of `struct loss` in `src/dense.h`."""
+    """The numbers in the loss, in the order of `struct loss` in `src/learning/dense.h`."""
 
     clip_range: float
     value_weight: float

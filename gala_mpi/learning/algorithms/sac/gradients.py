@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac import losses
@@ -90,7 +90,7 @@ class Autograd:
 
 
 class Fused:
-    """Gives the results of `Autograd`, up to rounding, by the kernel in `src/sac.c`."""
+    """Gives the results of `Autograd`, up to rounding, by the kernel in `src/learning/sac.c`."""
 
     name = "fused kernels"
 
@@ -107,11 +107,11 @@ class Fused:
 
     def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
         """See `Autograd.of_critics`."""
-        return _native.sac_gradient(self._networks, False, batch, noise, weights)
+        return _learning.sac_gradient(self._networks, False, batch, noise, weights)
 
     def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
         """See `Autograd.of_actor`."""
-        return _native.sac_gradient(self._networks, True, batch, noise, weights)
+        return _learning.sac_gradient(self._networks, True, batch, noise, weights)
 
 
 def gradients_for(model: Model, targets: torch.Tensor) -> Autograd | Fused:

@@ -10,7 +10,7 @@ from typing import cast
 import numpy as np
 import torch
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.learning.algorithms.base import Context, Saved
 from gala_mpi.learning.algorithms.descent import Descent
@@ -149,4 +149,4 @@ class SAC(OffPolicy):
     def _step_targets(self) -> None:
         # --tau is the share for one step of the critics.
         share = 1 - (1 - self.settings.tau) ** HEURISTICS.actor_every
-        _native.approach(self._target_parameters, self._critic_parameters, share)
+        _learning.approach(self._target_parameters, self._critic_parameters, share)

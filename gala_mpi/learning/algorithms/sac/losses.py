@@ -1,7 +1,8 @@
 """SAC's losses, a function for each equation of Haarnoja et al. (2018), arXiv:1812.05905. Local.
 
-These functions define the algorithm. For the built-in networks `src/sac.c` computes the same gradients faster, so an
-edit here changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel follows it.
+These functions define the algorithm. For the built-in networks `src/learning/sac.c` computes the same gradients faster.
+So an edit to them changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel
+follows it.
 
 A batch has N transitions, and an action k dimensions. `values` (2, N) are those of both critics.
 """
