@@ -18,7 +18,7 @@ from gala_mpi import output
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import UsageError
-from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
+from gala_mpi.mpi.collective import RankFailureError, on_all_ranks, on_first_rank
 from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.runs.lease import End, Lease
 from gala_mpi.runs.run_folder import (
@@ -32,7 +32,6 @@ from gala_mpi.settings import TrainConfig
 from gala_mpi.train.auto.choice import OpenChoice
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.machine.libraries import launch, singletons
-from gala_mpi.train.rank import STUCK_FILES, Setup
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.signals import StopRequest, settle
@@ -90,7 +89,7 @@ class Launch:
         settle()
         with watchdog.limit(START_WITHIN_S, LATE.format(START_WITHIN_S)):
             # One rank reads: a file system may show others an older configuration of the run for a while.
-            found = comm.bcast(on_all_ranks(comm, lambda: self.read() if comm.rank == 0 else None))
+            found = on_first_rank(comm, self.read)
             # Ranks that the launcher started together, and MPI did not join, would all be rank 0.
             for finding in singletons(launch(os.environ), world().size, library_version()):
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
@@ -100,7 +99,7 @@ class Launch:
             found = _decide(found, comm, watchdog)
         config = found.settings.config
         seed_at_start(config.run.seed, comm.rank)
-        learn = partial(self._learn, config, found, watchdog, nodes)
+        learn = partial(self._learn, config=config, notes=found.notes, watchdog=watchdog, nodes=nodes)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
         from gala_mpi.train.solver_ranks import in_groups
@@ -108,7 +107,7 @@ class Launch:
         return in_groups(comm, config.environment, watchdog, self.stop, self.at_end, learn)
 
     def _learn(
-        self, config: TrainConfig, found: Resolution, watchdog: Watchdog, nodes: int, comm: Intracomm, make: MakeEnv
+        self, comm: Intracomm, make: MakeEnv, *, config: TrainConfig, notes: list[str], watchdog: Watchdog, nodes: int
     ) -> int:
         """Train on the ranks of `comm`, whose environments `make` makes. `nodes` is how many the whole job has."""
         slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
@@ -119,45 +118,52 @@ class Launch:
             held = setting_up.enter_context(_holding(config, comm)) if config.run.resume else None
             # Only now: torch takes seconds to import, and a bad setting should be told at once.
             with _for_good():
-                from gala_mpi.train import loop, shutdown
-                from gala_mpi.train.assembly.assemble import assemble
-                from gala_mpi.train.evaluation.verdict import conclude
-                from gala_mpi.train.records import announcements
-                from gala_mpi.train.trainer import Trainer
+                from gala_mpi.train.assembly.assemble import build_trainer
+                from gala_mpi.train.loop import run_loop
+                from gala_mpi.train.records.announcements import closing, opening
+                from gala_mpi.train.shutdown import Shutdown
 
             info, lease = held or setting_up.enter_context(_holding(config, comm))
-            make_rank = partial(assemble, config, Setup(comm, info, lease, watchdog, make))
-            trainer = Trainer(make_rank, self.stop, self.callbacks, verbose=self.verbose)
-        rank = trainer.rank
-        self._warnings.forward(rank.journal.warn)
+            trainer = build_trainer(
+                config,
+                comm,
+                info=info,
+                lease=lease,
+                watchdog=watchdog,
+                make=make,
+                stop=self.stop,
+                user_callbacks=self.callbacks,
+                verbose=self.verbose,
+            )
+        self._warnings.forward(trainer.recorder.journal.warn)
         try:
             if comm.rank == 0:
-                self._announce(announcements.opening(rank, found.notes))
-            ending = shutdown.Shutdown(trainer)
-            _unfreed.append(ending)
-            with ending.guarding():
-                loop.run_loop(trainer)
-            self.result = result = ending.meet()
-            self.error, self.speaks = ending.error, comm.rank == rank.parts.run_table.logging_rank
+                self._announce(opening(trainer, notes))
+            shutdown = Shutdown(trainer)
+            _unfreed.append(shutdown)
+            with shutdown.guarding():
+                run_loop(trainer)
+            self.result = result = shutdown.meet()
+            self.error = shutdown.error
+            self.speaks = comm.rank == trainer.peers.run_table.logging_rank
             if self.speaks:
-                energy_j = [0.0, 0.0] if result.lost else ending.energy_j[1].tolist()
-                verdict = conclude(rank, result, trainer.stages, ending.stage_sums)
-                self._announce(announcements.closing(rank, result, nodes, energy_j, verdict))
-                with rank.limit(STUCK_FILES):
+                energy_j = [0.0, 0.0] if result.lost else shutdown.energy_j.tolist()
+                self._announce(closing(trainer, result, nodes, energy_j, shutdown.judge(result)))
+                with trainer.deadlines.files():
                     # Where checkpoints could not be written, the next start is not to count on them.
-                    rank.setup.lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
+                    lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
         finally:
-            rank.setup.lease.let_go()
+            lease.let_go()
         if not result.lost:
-            ending.free()
-            _unfreed.remove(ending)
+            shutdown.free()
+            _unfreed.remove(shutdown)
         return result.exit_code
 
 
 def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resolution:
     """The settings that rank 0 chooses. Collective. Raises UsageError or RankFailureError on all ranks."""
 
-    def on_first_rank() -> Resolution | None:
+    def decide() -> Resolution | None:
         try:
             return choice.decide(watchdog) if comm.rank == 0 else None
         finally:
@@ -165,7 +171,7 @@ def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resoluti
             wait_until(comm.Ibarrier().Test, math.inf)
 
     with choice.limit(watchdog):
-        found: Resolution = comm.bcast(on_all_ranks(comm, on_first_rank))
+        found: Resolution = comm.bcast(on_all_ranks(comm, decide))
     return found
 
 

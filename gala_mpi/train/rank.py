@@ -1,118 +1,143 @@
-"""The parts of a rank, as `assembly` makes them and the loop uses them."""
+"""A rank's position in its run, and the deadlines of its blocking calls."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, SupportsFloat
+from typing import TYPE_CHECKING, NamedTuple, SupportsFloat
 
 if TYPE_CHECKING:
     import torch
-    from mpi4py.MPI import Intracomm
 
-    from gala_mpi.envs.environments import Simulators
-    from gala_mpi.envs.making import MakeEnv
-    from gala_mpi.gossip.transport.progress_thread import ProgressThread
-    from gala_mpi.learning.policies.networks import Policy
-    from gala_mpi.learning.policies.outliers import Warnings
+    from gala_mpi.envs.environments import Episode
     from gala_mpi.mpi.waiting import Watchdog
-    from gala_mpi.runs.lease import Lease
-    from gala_mpi.runs.recorder import Recorder, TableFile
-    from gala_mpi.runs.run_folder import RunInfo
     from gala_mpi.settings import TrainConfig
-    from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts
-    from gala_mpi.train.checkpoints.origin import Origin
-    from gala_mpi.train.coordination.handover import Handover
-    from gala_mpi.train.evaluation.evaluator import Evaluator
-    from gala_mpi.train.evaluation.own_simulator import OwnSimulator
-    from gala_mpi.train.records.gauges import Gauges
-    from gala_mpi.train.records.journal import Journal
-    from gala_mpi.train.records.metrics import Metrics
-
-STUCK_FILES = "writing metrics or a checkpoint: the file system has not answered"
-
-
-def file_timeout_s(config: TrainConfig) -> float:
-    """How long a write may block: half an hour by default, since a failover of Lustre takes many minutes."""
-    return 30 * config.exchange.neighbour_timeout_s
 
 
 @dataclass(frozen=True)
-class Setup:
-    """What exists before the parts. `comm` has the ranks that learn, and `make` makes one environment."""
+class StartingPoint:
+    """The counters from which a rank starts. They are all zero in a new run.
 
-    comm: Intracomm
-    info: RunInfo
-    lease: Lease
-    watchdog: Watchdog
-    make: MakeEnv
+    Attributes:
+        update: The updates that this rank has made.
+        agent_steps: The steps of those updates.
+        total_steps: The steps of all ranks, including `kept`.
+        time_s: The seconds of training.
+        under_way: This rank's steps of an unfinished update.
+        kept: Each rank's steps of an unfinished update.
+    """
+
+    update: int = 0
+    agent_steps: int = 0
+    total_steps: int = 0
+    time_s: float = 0.0
+    under_way: int = 0
+    kept: Sequence[int] = ()
+
+
+class EndedEpisodes(NamedTuple):
+    """Episodes that ended in the same step, with the rank's counters at that moment."""
+
+    time_s: float
+    update: int
+    agent_steps: int
+    episodes: list[Episode]
 
 
 @dataclass
 class Position:
-    """Where a rank is in its run. Only the loop's thread writes it."""
+    """Where a rank is in its run. Only the holder of the state lock writes it.
 
-    update: int
-    agent_steps: int
-    zero_s: float
-    """The instant of the monotonic clock at which training time is zero."""
-    update_began_s: float
+    Attributes:
+        start: The counters from which this segment of the run has started.
+        update: The number of whole updates.
+        agent_steps: The steps of those updates.
+        under_way: The steps of the update under way, which `agent_steps` does not count yet.
+        episodes: The episodes that have ended in the update under way.
+        unrecorded: The episodes that have no row in the metrics yet.
+        zero_s: The instant of the monotonic clock at which training time is zero.
+        update_began_s: The training time at which the latest update began.
+        learning: True from the end of a rollout to the end of its exchange. An error in that span may leave the
+            parameters half updated.
+        broken: True after an error or a divergence. The parameters are then neither saved nor evaluated again.
+        noise: What --parameter-noise has added to the parameters at present.
+        metrics: The metrics of the last update.
+    """
+
+    start: StartingPoint = field(default_factory=StartingPoint)
+    update: int = 0
+    agent_steps: int = 0
     under_way: int = 0
-    """Agent steps of the update under way, which `agent_steps` does not count yet."""
+    episodes: list[Episode] = field(default_factory=list)
+    unrecorded: deque[EndedEpisodes] = field(default_factory=deque)
+    zero_s: float = 0.0
+    update_began_s: float = 0.0
     learning: bool = False
-    """From the end of a rollout to that of its exchange: an error leaves parameters that may be half updated."""
     broken: bool = False
-    """After an error or a divergence: the parameters are neither saved nor evaluated again."""
     noise: torch.Tensor | None = None
-    """What --parameter-noise has added to the parameters at present."""
     metrics: Mapping[str, SupportsFloat] = field(default_factory=dict)
-    """Those of the last update."""
+
+    def start_from(self, start: StartingPoint) -> None:
+        """Take over the counters of `start`, and start the clock of training."""
+        self.start = start
+        self.update = start.update
+        self.agent_steps = start.agent_steps
+        self.under_way = start.under_way
+        self.zero_s = time.monotonic() - start.time_s
+        self.update_began_s = start.time_s
 
     def now_s(self) -> float:
-        """Seconds of training since the run's beginning, those of earlier segments included."""
+        """Return the seconds of training since the run's beginning, including those of earlier segments."""
         return time.monotonic() - self.zero_s
 
     @property
     def paid_steps(self) -> int:
-        """Agent steps that the simulators have taken."""
+        """The agent steps that the simulators have taken, including those of the update under way."""
         return self.agent_steps + self.under_way
 
+    def count(self, steps: int, episodes: list[Episode]) -> None:
+        """Add steps and finished episodes to the update under way."""
+        self.under_way += steps
+        if episodes:
+            self.episodes += episodes
+            whole = [episode for episode in episodes if not episode.broken]
+            self.unrecorded.append(EndedEpisodes(self.now_s(), self.update + 1, self.paid_steps, whole))
 
-@dataclass(frozen=True)
-class Rank:
-    """The parts. `simulators` are not normalised."""
 
-    config: TrainConfig
-    setup: Setup
-    simulators: Simulators
-    evaluator: Evaluator | None
-    policy: Policy
-    progress_thread: ProgressThread
-    handover: Handover
-    parts: Parts
-    checkpointer: Checkpointer
-    recorder: Recorder
-    metrics: Metrics
-    journal: Journal
-    gauges: Gauges
-    origin: Origin
-    position: Position
-    chosen: list[str]
-    """Lines on what was chosen: devices, Atari's rules, the precision."""
-    transitions: TableFile | None = None
-    outlier_warnings: Warnings | None = None
-    own_simulator: OwnSimulator | None = None
-    """The layer of `simulators` that plays evaluations, under --eval-simulators own."""
+def file_timeout_s(config: TrainConfig) -> float:
+    """Return how long a write may block: half an hour by default, since a failover of Lustre takes many minutes."""
+    return 30 * config.exchange.neighbour_timeout_s
 
-    @property
-    def files(self) -> list[TableFile]:
-        """Those that grow. Transitions come first: they cannot be had again."""
-        return [self.transitions, self.recorder] if self.transitions else [self.recorder]
 
-    def limit(self, complaint: str) -> AbstractContextManager[None]:
-        """The deadline of what waits for nobody that long by its own rules: it is for a library that does."""
-        if complaint == STUCK_FILES:
-            return self.setup.watchdog.excusing(file_timeout_s(self.config), complaint)
-        return self.setup.watchdog.limit(4 * self.config.exchange.neighbour_timeout_s, complaint)
+class RankDeadlines:
+    """Makes contexts in which the watchdog ends the process if a library does not return."""
+
+    def __init__(self, watchdog: Watchdog, config: TrainConfig) -> None:
+        self._watchdog = watchdog
+        self._file_timeout_s = file_timeout_s(config)
+        # The protocols themselves wait for no rank that long.
+        self.mpi_timeout_s = 4 * config.exchange.neighbour_timeout_s
+        self._simulator_timeout_s = config.environment.simulator_timeout_s
+
+    def mpi(self, activity: str) -> AbstractContextManager[None]:
+        """Bound the MPI calls of an activity, such as "the exchange". The context may be entered repeatedly."""
+        return self._watchdog.limit(self.mpi_timeout_s, f"{activity}: the MPI library has not returned")
+
+    def files(
+        self, complaint: str = "writing metrics or a checkpoint: the file system has not answered"
+    ) -> AbstractContextManager[None]:
+        """Bound a write to the run's folder. Its time does not count against the deadlines around it."""
+        return self._watchdog.excusing(self._file_timeout_s, complaint)
+
+    def simulators(self, activity: str) -> AbstractContextManager[None]:
+        """Bound each call of a simulator, such as "a step of a rollout". The context may be entered repeatedly."""
+        timeout_s = self._simulator_timeout_s
+        complaint = f"{activity} takes longer than {timeout_s:g} s (--simulator-timeout-s)"
+        return self._watchdog.limit(timeout_s, complaint, renewed=True)
+
+    def collective(self, timeout_s: float, complaint: str) -> AbstractContextManager[None]:
+        """Bound a collective call. The time starts again with each sign of progress."""
+        return self._watchdog.limit(timeout_s, complaint, renewed=True)

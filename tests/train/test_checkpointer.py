@@ -24,11 +24,11 @@ from gala_mpi.train.checkpoints import checkpointer
 turn_s, save = checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save
 turns.TOGETHER_BYTES_PER_S = 1e5
 def turn(self, longest_s):
-    sys.stdout.write(f"rank {self._identity.rank} turn {turn_s(self, longest_s):.6f}\\n")
+    sys.stdout.write(f"rank {self.identity.rank} turn {turn_s(self, longest_s):.6f}\\n")
     return 0
 def saved(self, update, *args, **named):
     save(self, update, *args, **named)
-    sys.stdout.write(f"rank {self._identity.rank} saved {update}\\n")
+    sys.stdout.write(f"rank {self.identity.rank} saved {update}\\n")
 checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save = turn, saved
 sys.exit(cli.train(sys.argv[1:]))
 """
@@ -68,5 +68,6 @@ def test_the_first_checkpoint_and_the_last_are_written_in_turn(one_mpi: Mpi, exc
 def test_none_is_written_of_parameters_that_are_not_finite() -> None:
     """On a GPU the exchange finds them only with the next update."""
     flat = SimpleNamespace(data=torch.tensor([1.0, torch.nan]))
-    checkpointer = Checkpointer(None, SimpleNamespace(flat=flat), None, 60.0)  # type: ignore[arg-type]
+    unused = dict.fromkeys(["moments", "algorithm", "exchange", "run_table", "stopwatch"])
+    checkpointer = Checkpointer(None, None, flat=flat, every_s=60.0, **unused)
     assert not checkpointer.save(1, 80, 1.0) and not checkpointer.failing and checkpointer.due(1.0)

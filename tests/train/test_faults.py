@@ -469,14 +469,14 @@ LATE = """
 import sys
 from mpi4py import MPI
 from gala_mpi.cli import main as cli
-from gala_mpi.learning.algorithms.on_policy.learner import Learner
-step, steps = Learner._step, []
+from gala_mpi.learning.algorithms.descent import Descent
+step, steps = Descent.step, []
 def faulty(self, *args, **options):
     steps.append(1)
     if MPI.COMM_WORLD.rank == 1 and len(steps) == FAILS_IN:
         raise RuntimeError("the step broke")
     return step(self, *args, **options)
-Learner._step = faulty
+Descent.step = faulty
 sys.exit(cli.train(sys.argv[1:]))
 """
 

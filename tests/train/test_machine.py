@@ -133,14 +133,14 @@ def test_devices_are_looked_at_and_their_energy_summed(tmp_path: Path, monkeypat
     assert gpus(["GPU-1", "GPU-unknown"]) == []
 
     recorder = Recorder(tmp_path / "rank.h5", {}, RecordConfig(), 1)
-    journal = Journal(recorder, 0, time.monotonic())
+    journal = Journal(0, time.monotonic)
     gauges = Gauges(journal, 3600.0, lambda: [*gpus(["GPU-1"]), *processors(tmp_path / "cap")])
     wait_for(lambda: len(journal._waiting) == 4)
     drawn_mj[0] += 7_000
     write(tmp_path / "cap" / "intel-rapl:0" / "energy_uj", "2000000")
     assert gauges.close() == (7.0, 3.0)
-    journal.write(1)
-    journal.close()
+    journal.write(recorder, 1)
+    journal.close(recorder)
     recorder.close()
     with h5py.File(tmp_path / "rank.h5") as file:
         memory, devices = file["memory"][:], file["devices"][:]
@@ -156,7 +156,7 @@ def test_devices_are_looked_at_and_their_energy_summed(tmp_path: Path, monkeypat
 
 def test_a_driver_that_never_answers_does_not_hold_a_run_up(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "rank.h5", {}, RecordConfig(), 1)
-    journal = Journal(recorder, 0, time.monotonic())
+    journal = Journal(0, time.monotonic)
 
     def silent() -> list[object]:
         time.sleep(30)
@@ -165,5 +165,5 @@ def test_a_driver_that_never_answers_does_not_hold_a_run_up(tmp_path: Path) -> N
     gauges = Gauges(journal, 1.0, silent)  # type: ignore[arg-type]
     begin_s = time.monotonic()
     assert all(map(math.isnan, gauges.close())) and time.monotonic() - begin_s < 20
-    journal.close()
+    journal.close(recorder)
     recorder.close()

@@ -13,9 +13,8 @@ from gala_mpi.envs.solvers.solver_log import writers_in
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.learning.algorithms.off_policy.replay import Replay
-from gala_mpi.settings import TrainConfig
 from gala_mpi.train.callbacks import memory_growth
-from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning, notable_growth_bytes
+from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning, notable_growth_bytes, ranks_on_node
 
 SECONDS = np.arange(3000.0)
 NOISE = np.random.default_rng(0).uniform(0, 50, len(SECONDS))
@@ -82,17 +81,13 @@ class Clock(threading.Event):
 
 
 @pytest.fixture
-def rank(monkeypatch, tmp_path):
+def rank(monkeypatch):
     monkeypatch.setattr(memory_growth, "GROWTH_BYTES", 15e6)
-    parts = SimpleNamespace(algorithm=SimpleNamespace(growing_bytes=0))
-    setup = SimpleNamespace(comm=SimpleNamespace(rank=0), info=SimpleNamespace(folder=tmp_path))
-    made = SimpleNamespace(config=TrainConfig(), setup=setup, parts=parts, position=SimpleNamespace(paid_steps=0))
-    made.progress_thread = SimpleNamespace(leaders=[0])
-    return made
+    return SimpleNamespace(position=SimpleNamespace(paid_steps=0), algorithm=SimpleNamespace(growing_bytes=0))
 
 
-def warnings_of(rank, step, caplog):
-    callback = MemoryGrowthWarning(rank)
+def warnings_of(rank, step, caplog, ranks_on_node=1):
+    callback = MemoryGrowthWarning(rank.position, rank.algorithm, ranks_on_node=ranks_on_node, find_outside=list)
     callback._ending = Clock(rank.position, step)
     callback.on_start(None)
     callback._thread.join(120)
@@ -116,8 +111,7 @@ def test_only_the_ranks_of_its_node_share_the_limit(rank, caplog, monkeypatch, l
     monkeypatch.setattr(memory_growth, "memory_limit", lambda *_: 64 * 10**9)
     monkeypatch.setattr(memory_growth, "descendants", lambda pid: {})
     monkeypatch.setattr(memory_growth, "private_bytes", lambda pid: 20e6 * rank.position.paid_steps)
-    rank.progress_thread.leaders = leaders
-    assert len(warnings_of(rank, lambda: None, caplog)) == warnings
+    assert len(warnings_of(rank, lambda: None, caplog, ranks_on_node(leaders, 0))) == warnings
 
 
 @pytest.mark.parametrize("is_replay", [True, False])
@@ -128,7 +122,7 @@ def test_a_replay_that_fills_is_no_leak(rank, caplog, is_replay):
 
     def step():
         replay.add(np.ones(800, row))
-        rank.parts.algorithm.growing_bytes = replay.used_bytes if is_replay else 0
+        rank.algorithm.growing_bytes = replay.used_bytes if is_replay else 0
 
     assert ["its own process" in said for said in warnings_of(rank, step, caplog)] == ([] if is_replay else [True])
 

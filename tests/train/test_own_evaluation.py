@@ -14,7 +14,7 @@ from gala_mpi.evaluation.baselines import Baseline
 from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
-from gala_mpi.train.evaluation.own_simulator import Order, OwnSimulator
+from gala_mpi.train.evaluation.own_simulator import EpisodeRequest, OwnSimulator
 from gala_mpi.train.evaluation.pool import Pool
 from gala_mpi.train.evaluation.verdict import is_like_eval
 from gala_mpi.train.settings.checks import read_settings
@@ -67,12 +67,12 @@ def raw():
 def last_step(raw, player, max_steps=100, goes_on=lambda: True):
     """The simulator, and the last step of an episode of training during which an evaluation fell due."""
     own = OwnSimulator(raw, max_steps)
-    own.goes_on = goes_on
+    own.should_continue = goes_on
     own.reset(0)
-    own.orders.append(Order(7, player, 0))
+    own.requests.append(EpisodeRequest(7, player, 0))
     for _ in range(LENGTH - 1):
         own.step(STILL)
-    assert not own.played
+    assert not own.finished
     step = own.step(STILL)
     assert [episode.episode_return for episode in step.episodes] == [-LENGTH]
     assert step.final_observations.tolist() == [[1, 1]] and step.observations.tolist() == [[1, 0]]
@@ -83,7 +83,7 @@ def last_step(raw, player, max_steps=100, goes_on=lambda: True):
 def test_an_evaluation_lies_between_two_whole_episodes(raw, max_steps, length):
     own = last_step(raw, Pushing(), max_steps)
     expected = -sum((1 + 0.5 * age) ** 2 for age in range(1, length + 1))
-    assert list(own.played) == [(7, PlayedEpisode(0, expected, length, cut=length < LENGTH))]
+    assert list(own.finished) == [(7, PlayedEpisode(0, expected, length, cut=length < LENGTH))]
     episodes = [episode for _ in range(LENGTH) for episode in own.step(STILL).episodes]
     assert [(one.episode_return, one.length) for one in episodes] == [(-LENGTH, LENGTH)]
 
@@ -92,20 +92,20 @@ def test_an_episode_can_be_cut_in_the_thread_that_waits_for_a_solver(raw):
     background = raw.supervisor.background = Background(1)
     own = OwnSimulator(raw, 2)
     own.reset(0)
-    own.orders.append(Order(7, Pushing(), 0))
+    own.requests.append(EpisodeRequest(7, Pushing(), 0))
     try:
         background.pool.submit(lambda: [own.step(STILL) for _ in range(LENGTH)]).result(timeout=120)
     finally:
         # This frees a thread that waits for itself.
         background.pool.shutdown(cancel_futures=True)
-    assert [episode.cut for _, episode in own.played] == [True]
+    assert [episode.cut for _, episode in own.finished] == [True]
 
 
 def test_an_error_in_an_evaluation_costs_no_step_of_training(raw):
     own = last_step(raw, Pushing(2))
     with pytest.raises(RuntimeError, match="no further"):
         own.step(STILL)
-    assert not own.played
+    assert not own.finished
 
 
 def test_training_never_continues_an_evaluation_that_was_given_up(raw):
@@ -113,7 +113,7 @@ def test_training_never_continues_an_evaluation_that_was_given_up(raw):
     with pytest.raises(RolloutAbandonedError):
         own.step(STILL)
     own.finish()
-    assert not own.played
+    assert not own.finished
 
 
 def is_own(ranks=4, **given):
@@ -158,4 +158,4 @@ def test_held_out_starts_are_given_up_only_on_request_and_with_a_warning(held_ou
 def test_returns_from_the_starts_of_training_are_not_held_against_a_baseline_from_held_out_ones(held_out):
     runs = RunConfig(), RunConfig(eval_every=9, eval_simulators="own"), RunConfig(eval_every=9)
     environment = EnvironmentConfig(env=held_out)
-    assert [is_like_eval(TrainConfig(run, environment)) for run in runs] == [False, False, True]
+    assert [is_like_eval(TrainConfig(run=run, environment=environment)) for run in runs] == [False, False, True]

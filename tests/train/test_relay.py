@@ -29,15 +29,16 @@ relay.free()
 """
 SPOILING = """
 import itertools
-from gala_mpi.train.trainer import Trainer
-average, calls = Trainer.average_gradient, itertools.count()
+from mpi4py import MPI
+from gala_mpi.train.control.mixing import Communication
+average, calls = Communication.average_gradient, itertools.count()
 def spoiling(self, enough=False):
-    if self.state.rank == 1 and next(calls) == 150:
-        self.rank.parts.flat.grad[0] = float("nan")
-    elif self.state.rank == 0:
-        self.rank.parts.flat.grad.zero_()
+    if MPI.COMM_WORLD.rank == 1 and next(calls) == 150:
+        self._flat.grad[0] = float("nan")
+    elif MPI.COMM_WORLD.rank == 0:
+        self._flat.grad.zero_()
     return average(self, enough)
-Trainer.average_gradient = spoiling
+Communication.average_gradient = spoiling
 """
 
 

@@ -567,7 +567,7 @@ def test_budgets_per_rank_divide_what_a_shared_one_has_left(one_mpi, run):
     ],
 )
 def test_another_way_of_scoring_announces_a_new_best_checkpoint(change, replaced):
-    before, now = (TrainConfig(RunConfig(**{"eval_every": 100} | given)) for given in ({}, change))
+    before, now = (TrainConfig(run=RunConfig(**{"eval_every": 100} | given)) for given in ({}, change))
     assert any("best checkpoint" in line for line in check_changes(before, now, Path("run"))) == replaced
 
 
@@ -658,7 +658,7 @@ def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_
     run = tmp_path / "run"
     program = (
         "import errno, sys\n"
-        "from gala_mpi import cli; from gala_mpi.runs import checkpoint\n"
+        "from gala_mpi.cli import main as cli; from gala_mpi.runs import checkpoint\n"
         "def full(*args, **more): raise OSError(errno.ENOSPC, 'full')\n"
         "checkpoint.CheckpointFolder.save = full\n"
         "sys.exit(cli.train(sys.argv[1:]))\n"

@@ -19,7 +19,7 @@ from gala_mpi.diagnostics.watch import observer
 from gala_mpi.runs import lease
 from gala_mpi.runs.checkpoint import CheckpointFolder, read_facts
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.assembly.replay import StoredTransitions
+from gala_mpi.train.assembly.replay import TransitionLoader
 from gala_mpi.train.result import TrainResult
 
 # Each rank takes so many steps, which are all flushed. Then all are killed, or the disk is full from there on.
@@ -157,5 +157,5 @@ def test_a_resume_leaves_a_finished_policy_alone_unless_it_has_new_data(one_mpi,
 @pytest.mark.parametrize(("unsaved", "words"), [(1, "1 step newer"), (1200, "1,200 steps newer")])
 def test_a_resume_says_how_many_steps_the_checkpoints_lack(unsaved, words):
     stored = SimpleNamespace(lines=[])
-    StoredTransitions._report(stored, SimpleNamespace(valid=2000, set_aside=0), unsaved)
+    TransitionLoader._report(stored, SimpleNamespace(valid=2000, set_aside=0), unsaved)
     assert words in stored.lines[0]

@@ -350,7 +350,7 @@ def silent(self):
 without, mixed, last = [], deque(maxlen=21), deque(maxlen=20)
 class Watching(Callback):
     def on_update(self, state):
-        exchange = state._rank.parts.exchange
+        exchange = state._exchange
         [neighbour], counters = exchange.in_neighbours, exchange.counters
         mixed.append(counters.messages_mixed)
         last.append(neighbour.lost)
@@ -395,7 +395,7 @@ from gala_mpi.cli import train as command
 class Jump(Callback):
     def on_update(self, state):
         if state.update == 3:
-            state._rank.position.zero_s -= 200
+            state._position.zero_s -= 200
 command.run = partial(command.run, callbacks=[Jump()])
 sys.exit(cli.train(sys.argv[1:]))
 """
@@ -480,7 +480,7 @@ stop = cli.StopRequest()
 cli.StopRequest = lambda: stop
 class UntilSolved(Callback):
     def on_update(self, state):
-        seen = state._rank.parts.run_table.overview()
+        seen = state._run_table.overview()
         if seen.averaged >= 100 and seen.mean_return >= 490:
             stop("solved")
 command.run = partial(command.run, callbacks=[UntilSolved()])

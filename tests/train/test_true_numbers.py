@@ -24,7 +24,8 @@ from mpi4py import MPI
 from gala_mpi.envs.environments import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.evaluation import episodes
-from gala_mpi.train.control.tally import Tally
+from gala_mpi.train.rank import Position
+from gala_mpi.train.control.tally import RankRecorder
 episodes.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 
 def train(name, env, steps, given, **more):
@@ -38,10 +39,15 @@ train("wins", "Lottery", 16_000, {}, stop_at_return=0.95, log_info="won")
 lucky = {"given": {"share": 0.95, "long": 9999}, "stop_at_return": 0.9, "simulators": 2, "rollout_steps": 250}
 train("lucky", "Lottery", 1000, **lucky)
 # Where steps are slow, the heartbeat publishes after each. Seeds 4 and 7 begin with 20 lucky episodes.
-count, Tally.count = Tally.count, lambda tally, *news: (count(tally, *news), tally.publish())
+begin_update = RankRecorder.begin_update
+def begin_publishing(recorder, spent_fraction):
+    position = recorder._position
+    position.count = lambda *news: (Position.count(position, *news), recorder.publish())
+    return begin_update(recorder, spent_fraction)
+RankRecorder.begin_update = begin_publishing
 train("lucky-slow", "Lottery", 1000, **lucky)
 train(f"lucky-alone-{rank}", "Lottery", 1000, comm=MPI.COMM_SELF, seed=[4, 7][rank], **lucky)
-Tally.count = count
+RankRecorder.begin_update = begin_update
 train("early", "Lottery", 1000, {})
 train("crashes", "Lottery", 3000, {"share": 0.3, "long": 8, "crashes": True}, stop_at_return=-0.9, max_env_restarts=999)
 train("first", "Follow", 1000, {"unit": 1e5})

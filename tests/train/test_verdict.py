@@ -1,23 +1,22 @@
 """A run that ends below its best, or below a baseline, says so and keeps the better policy."""
 
 import re
-from pathlib import Path
 from unittest.mock import Mock
 
-import gymnasium
 import numpy as np
 import pytest
 
 from gala_mpi.envs.environments import Episode
-from gala_mpi.evaluation.falls import better_than_last
 from gala_mpi.runs.checkpoint import BEST, read_facts
+from gala_mpi.runs.trend import best_before_fall
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.train.evaluation.stages import Stages
 from gala_mpi.train.evaluation.verdict import merged_stages
+from gala_mpi.train.rank import StartingPoint
 
 PROGRAM = """
 import gala_mpi
-from test_verdict import Hill
+from hill import Hill
 
 def train(title, **settings):
     gala_mpi.train(Hill, callbacks=Title(title), **settings)
@@ -40,7 +39,7 @@ train("resumed", resume="ppo", total_steps=288)
 """
 ALONE = """
 import gala_mpi
-from test_verdict import Hill
+from hill import Hill
 
 small = {"simulators": 1, "hidden": (8,), "rollout_steps": 4, "epochs": 1, "minibatches": 1}
 gala_mpi.train(Hill, env_kwargs={"effort": 1000}, total_steps=8, out="run", verbose=False, **small)
@@ -52,26 +51,6 @@ gala_mpi.train(Hill, total_steps=80, resume="disturbed")
 """
 
 
-class Hill(gymnasium.Env):
-    """Rewards are highest at a simulator's step `peak`. An episode has 8 steps: too few for an ordinary best."""
-
-    observation_space = gymnasium.spaces.Box(-1, 1, (1,))
-    action_space = gymnasium.spaces.Box(-1, 1, (1,))
-
-    def __init__(self, peak=56, effort=0):
-        self.peak = peak
-        self.effort = effort
-        self.steps = 0
-
-    def reset(self, *, seed=None, options=None):
-        return np.zeros(1, np.float32), {}
-
-    def step(self, action):
-        self.steps += 1
-        reward = -abs(self.steps - self.peak) - self.effort * abs(action.item())
-        return np.zeros(1, np.float32), reward, False, self.steps % 8 == 0, {}
-
-
 def sums_of(stages):
     return np.array([[[len(returns), sum(returns), sum(np.square(returns))]] for returns in stages], float)
 
@@ -79,12 +58,12 @@ def sums_of(stages):
 def test_stages_are_merged_from_the_end_until_they_have_enough_episodes():
     samples = merged_stages(sums_of([[9], [1, 2], [], [3], [4], [5, 6], []]), 3)
     assert [(one.episodes, one.mean, one.index) for one in samples] == [(3, 2, 2), (3, 5, 4)]
-    assert [one.variance for one in samples] == pytest.approx([1, 1])
+    assert [one.deviation for one in samples] == pytest.approx([1, 1])
 
 
 def test_conditions_count_alike_so_their_mix_neither_makes_nor_hides_a_fall():
     def fall(easy, hard):
-        return better_than_last(merged_stages(np.concatenate([sums_of(easy), sums_of(hard)], 1), 5))
+        return best_before_fall(merged_stages(np.concatenate([sums_of(easy), sums_of(hard)], 1), 5))
 
     assert fall([[-1] * 9, [-1] * 30, [-1] * 2], [[], [-9] * 2, [-9] * 30]) is None
     assert fall([[-1] * 5, [-2] * 5], [[-90] * 5, [-91] * 5]).mean == -45.5
@@ -93,12 +72,11 @@ def test_conditions_count_alike_so_their_mix_neither_makes_nor_hides_a_fall():
 @pytest.mark.parametrize(("short_return", "kept"), [(1, [0, 1, 1]), (-2, [1, 1, 1])])
 def test_stages_in_which_only_short_episodes_could_end_do_not_flatter(short_return, kept):
     config = TrainConfig(environment=EnvironmentConfig(env="Pendulum-v1"))
-    rank = Mock(config=config, **{"setup.comm.rank": 1, "position.agent_steps": 0, "origin.time_s": 0})
-    rank.simulators.count = 2
-    stopping = Mock(**{"progress.return_value": 0})
-    stages = Stages(rank, stopping)
+    stop_rule = Mock(**{"spent_fraction.return_value": 0})
+    checkpointer = Mock(**{"identity.rank": 1})
+    stages = Stages(config, StartingPoint(), simulators=2, stop_rule=stop_rule, checkpointer=checkpointer, lock=None)
     for stage, (episode_return, length) in enumerate([(short_return, 2), (-1, 100), (short_return, 2)]):
-        stopping.progress.return_value = stage / 10 + 0.01
+        stop_rule.spent_fraction.return_value = stage / 10 + 0.01
         state = Mock(config=config, time_s=0, agent_steps=200 * stage)
         stages.on_update(state)
         stages.on_episode(state, Episode(0, episode_return, length))
@@ -110,7 +88,7 @@ def test_noise_is_seldom_taken_for_a_fall_and_a_fall_is_seldom_missed(episodes):
     returns = np.random.default_rng(0).normal(12_000, 1, (100, 10, episodes))
 
     def falls():
-        return sum(better_than_last(merged_stages(sums_of(run), 5)) is not None for run in returns)
+        return sum(best_before_fall(merged_stages(sums_of(run), 5)) is not None for run in returns)
 
     assert falls() <= 6
     returns[:, -1] -= 8 / episodes**0.5
@@ -118,7 +96,7 @@ def test_noise_is_seldom_taken_for_a_fall_and_a_fall_is_seldom_missed(episodes):
 
 
 def run(one_mpi, ranks, program, folder):
-    done = one_mpi.run(ranks, "-c", program, cwd=folder, env={"PYTHONPATH": str(Path(__file__).parent)})
+    done = one_mpi.run(ranks, "-c", program, cwd=folder)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -1,97 +1,136 @@
-"""Assembly of what records: the rank's file with its attributes, the journal, and resource monitoring."""
+"""Opens what records a rank: its metrics file with its attributes, and the gauges of its machine."""
 
 from __future__ import annotations
 
 import os
+import platform
 import time
-from functools import partial
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from gala_mpi import __version__
 from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.exchange import Exchange
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import on_all_ranks
-from gala_mpi.runs.late_warnings import write_late_warnings
-from gala_mpi.runs.private_values import Redactor
+from gala_mpi.mpi.window import library_version
+from gala_mpi.runs.private_values import Redactor, concealed
 from gala_mpi.runs.recorder import Recorder
 from gala_mpi.runs.resume import Resumption
-from gala_mpi.runs.run_folder import RunInfo
+from gala_mpi.runs.run_folder import RunInfo, rank_file
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.checkpoints.checkpointer import Parts
-from gala_mpi.train.checkpoints.origin import Origin
-from gala_mpi.train.rank import Position, Setup
+from gala_mpi.train.rank import StartingPoint
 from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
 from gala_mpi.train.records.host import host
 from gala_mpi.train.records.journal import Journal
-from gala_mpi.train.records.metrics import open_recorder
+from gala_mpi.train.records.metrics import package_versions
 from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 
-def open_records(
-    config: TrainConfig, setup: Setup, parts: Parts, resumption: Resumption | None, origin: Origin, dtype: torch.dtype
-) -> tuple[Recorder, Journal, Position]:
-    """Start the clock of training, and open this rank's file. Collective."""
-    comm, info = setup.comm, setup.info
-    # The same instant on all ranks, from which they count; from then on by a clock that is never set back.
-    comm.Barrier()
-    zero_s = time.monotonic() - origin.time_s
-    about = _about(comm, info, parts.exchange, resumption, origin, comm.bcast(time.time()) - origin.time_s)
-    redact = Redactor.of(config.as_dict())
-    about |= host(parts.flat.data.device, os.environ, redact) | {"precision": str(dtype).removeprefix("torch.")}
-    if (threshold := kind_of(config.environment).reward_threshold()) is not None:
-        about["reward_threshold"] = threshold
-    recorder = on_all_ranks(comm, lambda: open_recorder(config, info, about))
-    store_late = partial(write_late_warnings, info.folder, info.segment, comm.rank)
-    journal = Journal(recorder, comm.rank, zero_s, origin.update, redact=redact, store_late=store_late)
-    if info.segment:
-        journal.log("resumed", "; ".join(origin.lines) or "starts from scratch: there was no checkpoint")
-    return recorder, journal, Position(origin.update, origin.agent_steps, zero_s, origin.time_s, origin.under_way)
+def open_metrics_file(
+    config: TrainConfig,
+    comm: Intracomm,
+    info: RunInfo,
+    *,
+    exchange: Exchange,
+    start: StartingPoint,
+    resumption: Resumption | None,
+    device: torch.device,
+    dtype: torch.dtype,
+) -> Recorder:
+    """Create this rank's metrics file, with attributes that describe the rank. Collective.
 
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        info: The run's folder, id and segment.
+        exchange: Has the rank's neighbours.
+        start: The counters from which the rank starts. The clock of training has just been started.
+        resumption: The checkpoints that it resumes from, if any.
+        device: The device of its networks.
+        dtype: The precision in which they compute.
 
-def _about(
-    comm: Intracomm, info: RunInfo, exchange: Exchange, resumption: Resumption | None, origin: Origin, t0: float
-) -> dict[str, Any]:
-    """What this rank's file says of it, and of what it went on from."""
-    about: dict[str, Any] = {"rank": comm.rank, "size": comm.size, "t0": t0}
-    about["delivery"] = {str(target): way for target, way in exchange.ways.items()}
+    Raises:
+        ConfigError: On all ranks, if a file cannot be made.
+    """
+    attributes: dict[str, Any] = {
+        "rank": comm.rank,
+        "size": comm.size,
+        "t0": comm.bcast(time.time()) - start.time_s,
+        "delivery": {str(target): way for target, way in exchange.ways.items()},
+        **host(device, os.environ, Redactor.of(config.as_dict())),
+        "precision": str(dtype).removeprefix("torch."),
+        "run_id": info.run_id,
+        "segment": info.segment,
+        "started": info.started,
+        "node": platform.node(),
+        "env_id": config.environment.env,
+        "config": concealed(config.as_dict(), info.key),
+        "mpi_library": library_version(),
+        "versions": {"gala-mpi": __version__, "python": platform.python_version(), **package_versions()},
+    }
     if exchange.topology is not None:
-        about["topology"] = exchange.topology.name
-        about["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
+        attributes["topology"] = exchange.topology.name
+        attributes["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
     if info.segment:
-        # Rows of earlier segments after these updates are of training that was lost, but for those of a kept rollout.
-        times_s = resumption.times_s if resumption else ()
-        about["resumed"] = {
-            "time_s": origin.time_s,
-            "update": origin.update,
-            "agent_steps": origin.agent_steps + origin.under_way,
-            "size": resumption.size_before if resumption else comm.size,
-            "updates": resumption.updates if resumption else [0] * comm.size,
-            "times_s": [time_s if kept else 0 for time_s, kept in zip(times_s, origin.kept, strict=False)],
-        }
-    return about
+        attributes["resumed"] = _describe_resume(start, resumption, comm.size)
+    if (threshold := kind_of(config.environment).reward_threshold()) is not None:
+        attributes["reward_threshold"] = threshold
+
+    def create() -> Recorder:
+        try:
+            path = rank_file(info.folder, comm.rank, info.segment)
+            if info.segment:
+                path.parent.mkdir(exist_ok=True)
+            return Recorder(path, attributes, config.record, config.run.seed, comm.rank / comm.size)
+        except OSError as error:
+            allowed = f"a folder that {platform.node()} can write ({error})"
+            raise ConfigError("out", str(info.folder), allowed) from error
+
+    return on_all_ranks(comm, create)
 
 
-def make_gauges(
-    config: TrainConfig, comm: Intracomm, progress_thread: ProgressThread, device: torch.device, journal: Journal
+def _describe_resume(start: StartingPoint, resumption: Resumption | None, ranks: int) -> dict[str, Any]:
+    # Rows of earlier segments after these updates are of training that was lost, but for those of a kept rollout.
+    times_s = resumption.times_s if resumption else ()
+    return {
+        "time_s": start.time_s,
+        "update": start.update,
+        "agent_steps": start.agent_steps + start.under_way,
+        "size": resumption.size_before if resumption else ranks,
+        "updates": resumption.updates if resumption else [0] * ranks,
+        "times_s": [time_s if kept else 0 for time_s, kept in zip(times_s, start.kept, strict=False)],
+    }
+
+
+def start_gauges(
+    comm: Intracomm, leaders: Sequence[int], device: torch.device, journal: Journal, every_s: float
 ) -> Gauges:
-    """What looks at this rank, and on the first of each host at the devices that its ranks train on. Collective."""
+    """Begin to sample this rank's memory and, on a node's first rank, the devices of that node. Collective.
+
+    Args:
+        comm: The ranks that learn.
+        leaders: The lowest rank on each rank's node.
+        device: The device of this rank's networks.
+        journal: Gets the samples.
+        every_s: The seconds between two samples.
+    """
     uuids = comm.allgather(uuid_of(device))
-    here = {uuid for uuid, leader in zip(uuids, progress_thread.leaders, strict=True) if uuid and leader == comm.rank}
+    on_node = {uuid for uuid, leader in zip(uuids, leaders, strict=True) if uuid and leader == comm.rank}
 
-    def devices() -> list[Device]:
-        return [*gpus(sorted(here)), *processors()]
+    def find_devices() -> list[Device]:
+        return [*gpus(sorted(on_node)), *processors()]
 
-    looks = progress_thread.leaders[comm.rank] == comm.rank
-    return Gauges(journal, config.record.machine_every_s, devices if looks else None)
+    return Gauges(journal, every_s, find_devices if leaders[comm.rank] == comm.rank else None)
 
 
-def device_line(comm: Intracomm, device: torch.device) -> str:
-    """A line on the devices of all ranks. Collective."""
+def describe_devices(comm: Intracomm, device: torch.device) -> str:
+    """Return a line on the devices of all ranks. Collective."""
     names = comm.allgather(f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type)
     kinds = list(dict.fromkeys(names))
     if len(kinds) > 1:

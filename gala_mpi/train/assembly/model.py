@@ -17,7 +17,7 @@ from gala_mpi.envs.making import refused
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.moments import Moments
-from gala_mpi.learning.algorithms.base import Algorithm
+from gala_mpi.learning.algorithms.base import Algorithm, algorithm_class
 from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
 from gala_mpi.learning.pixels.precision import describe_precision, precision_for
 from gala_mpi.learning.policies.networks import Policy, drawn_by, unused_settings
@@ -25,9 +25,8 @@ from gala_mpi.learning.policies.normalisation import moments_of, normalised
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.assembly.suitability import checked_network
-from gala_mpi.train.coordination.cores import threads_asked_for
+from gala_mpi.train.coordination.cores import requested_threads
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.user_code import SimulatorError, kind_and_text
 
@@ -42,17 +41,18 @@ Networks = tuple[Policy, torch.nn.Module | None]
 def set_up_process(config: TrainConfig, threads: int) -> None:
     """Set what holds for the whole process, and take back what environments have set."""
     take_process_back()
-    torch.set_num_threads(threads_asked_for() or kind_of(config.environment).network_threads(threads))
+    torch.set_num_threads(requested_threads() or kind_of(config.environment).network_threads(threads))
 
 
 def draw_networks(config: TrainConfig, simulators: Simulators) -> Networks:
     """The actor and the auxiliary networks, on the CPU. Local. Raises ConfigError."""
     # One stream for each use: parameters from the seed alone, simulators and actions by rank.
-    spec, shared = spec_for(config.learner.algorithm), drawn_by(config.run.seed)
-    actor = spec.make_actor(config, simulators.observations, simulators.actions, shared)
+    algorithm = algorithm_class(config.learner.algorithm)
+    generator = drawn_by(config.run.seed)
+    actor = algorithm.make_actor(config, simulators.observations, simulators.actions, generator)
     if config.environment.base_controller:
         actor.zero_means(simulators.actions.count)
-    return actor, spec.make_auxiliary(config, actor, shared)
+    return actor, algorithm.make_auxiliary(config, actor, generator)
 
 
 def make_networks(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> Networks:
@@ -76,7 +76,7 @@ def with_statistics(
     The ranks of the run `info` warn of outliers only once among them.
     """
     pixels = pixels_of(config.environment, simulators.observations)
-    means = spec_for(config.learner.algorithm).statistics(config.learner, policy)
+    means = algorithm_class(config.learner.algorithm).count_statistics(config, policy)
     history = HistoryLayout.of(config.environment, simulators.observations, simulators.actions)
     shown = normalised(
         simulators, config.learner, pixels + means, lambda key: info is None or _is_first(info, key), history
@@ -107,7 +107,7 @@ def choose_precision(
     return precision_for(speed), [describe_precision(comm.allgather(speed))]
 
 
-def start(
+def start_algorithm(
     config: TrainConfig, algorithm: Algorithm, stream: list[int], device: torch.device, dtype: torch.dtype
 ) -> None:
     """Have the algorithm begin an episode in every simulator. Raises ConfigError if one cannot begin."""

@@ -16,22 +16,21 @@ import numpy as np
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Earlier
-from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.learning.algorithms.base import Earlier, algorithm_class
+from gala_mpi.mpi.collective import on_all_ranks, on_first_rank
 from gala_mpi.runs.datasets.loading import has_spaces, joined, load, newest
 from gala_mpi.runs.datasets.origin import Origin
 from gala_mpi.runs.datasets.recording import AGENT_BITS
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import Resumption
+from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.runs.stored_steps import Listing, RankProgress, stored_progress
 from gala_mpi.runs.transitions import CHECKSUM, Stored, examine
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.assembly.inherited import load_inherited
 from gala_mpi.train.assembly.replayed_controllers import controller_differences
 from gala_mpi.train.checkpoints.origin import NOT_WRITTEN
 from gala_mpi.train.checkpoints.since import count_stored_steps
-from gala_mpi.train.rank import Setup
 from gala_mpi.units import count_of, in_units
 
 if TYPE_CHECKING:
@@ -55,12 +54,15 @@ class _Own(NamedTuple):
     """The rows of the whole job that are of other settings of the environment."""
 
 
-class StoredTransitions:
+class TransitionLoader:
     """The run's own transitions on disk and those of --replay-from, which are read only if the algorithm asks."""
 
-    def __init__(self, config: TrainConfig, setup: Setup, spaces: Spaces, resumption: Resumption | None) -> None:
+    def __init__(
+        self, config: TrainConfig, comm: Intracomm, info: RunInfo, spaces: Spaces, resumption: Resumption | None
+    ) -> None:
         self._config = config
-        self._setup = setup
+        self._comm = comm
+        self._info = info
         self._spaces = spaces
         self.resumption = resumption
         """After `load` it includes the steps that were stored since its checkpoints."""
@@ -69,25 +71,24 @@ class StoredTransitions:
 
     def load(self) -> Earlier:
         """Read as many as the algorithm has room for. Collective. Raises UsageError on all ranks."""
-        comm = self._setup.comm
         earlier = self._for_replay()
         read = partial(load_inherited, self._config, self._spaces, self.resumption)
-        inherited, lines = comm.bcast(on_all_ranks(comm, lambda: read() if comm.rank == 0 else None))
+        inherited, lines = on_first_rank(self._comm, read)
         self.lines += lines
         return earlier._replace(inherited=inherited)
 
     def _for_replay(self) -> Earlier:
-        comm = self._setup.comm
-        info = self._setup.info
+        comm = self._comm
+        info = self._info
         room = room_of(self._config, self._spaces)
         read = partial(load_prior, self._config, self._spaces, room // 2)
-        prior, self.lines = comm.bcast(on_all_ranks(comm, lambda: read() if comm.rank == 0 else None))
+        prior, self.lines = on_first_rank(comm, read)
         if not info.segment:
             return Earlier(prior, joined([], self._spaces), 0, 0)
-        listing = comm.bcast(on_all_ranks(comm, lambda: Listing.of(info.folder) if comm.rank == 0 else None))
+        listing = on_first_rank(comm, lambda: Listing.of(info.folder))
         # Each file is examined once, so that a damaged one gets one warning.
         examine_once = cache(examine)
-        own = _own(self._config, self._setup, self._spaces, room - sum(map(len, prior)), listing, examine_once)
+        own = self._load_own(room - sum(map(len, prior)), listing, examine_once)
         if self.resumption is None:
             return Earlier(prior, own.rows, own.steps, own.steps)
         stored = stored_progress(listing, examine_once, partial(_shared_out, comm))
@@ -99,6 +100,43 @@ class StoredTransitions:
         jobs = comm.size if exchange == "none" else 1
         return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
 
+    def _load_own(self, room: int, listing: Listing, examine_file: Callable[[Path], Stored | None]) -> _Own:
+        """Read the newest `room` of the run's own transitions. Collective.
+
+        One rank reads and counts each file. Independent ranks share no rows, so each also reads those of its lineage.
+        """
+        comm = self._comm
+        exchange = self._config.exchange.exchange
+        paths = listing.paths
+        mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
+        wanted = sorted(mine | (_lineage(listing.sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
+        found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
+        files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
+        outdated = [key for key, file in files.items() if _is_of_other_settings(file, self._config, self._info.key)]
+        set_aside = comm.allreduce(sum(files[key].count for key in outdated if key in mine))
+        files = {key: file for key, file in files.items() if key not in outdated}
+        counts = np.zeros(self._info.segment, np.int64)
+        for (segment, _), file in files.items():
+            counts[segment] += file.count
+        if exchange != "none":
+            counts = comm.allreduce(counts)
+        # Of each segment, what the later ones leave room for.
+        shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
+        read = on_all_ranks(
+            comm, lambda: {key: _read(file, shares[key[0]], self._spaces) for key, file in files.items()}
+        )
+        steps = sum(count + files[key].skipped for key, (_, count) in read.items())
+        valid = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
+        rows = joined((read.pop(key)[0] for key in files), self._spaces)
+        if exchange != "none":
+            rows, steps = joined(comm.allgather(rows), self._spaces), comm.allreduce(steps)
+        if not len(rows):
+            # Older rows may be valid, but nothing can be learned from an empty replay.
+            steps = 0
+        if exchange == "allreduce":
+            rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
+        return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, valid, set_aside)
+
     def _report(self, own: _Own, unsaved: int) -> None:
         line = f"replay: refilled from {own.valid:,} stored transitions"
         if unsaved > 0:
@@ -107,15 +145,15 @@ class StoredTransitions:
         if own.set_aside:
             self.lines.append(
                 f"replay: {own.set_aside:,} transitions of other settings of the environment are set aside; if its "
-                f"dynamics and rewards are the same, add --replay-from {shlex.quote(str(self._setup.info.folder))}"
+                f"dynamics and rewards are the same, add --replay-from {shlex.quote(str(self._info.folder))}"
             )
-        if unsaved < 0 and self._setup.info.before.unwritten and self._setup.comm.rank == 0:
+        if unsaved < 0 and self._info.before.unwritten and self._comm.rank == 0:
             log.warning("the replay lacks the transitions of %s steps that count: %s", f"{-unsaved:,}", NOT_WRITTEN)
 
 
 def room_of(config: TrainConfig, spaces: Spaces) -> int:
     """Return the most transitions that are read from disk. Local."""
-    room = spec_for(config.learner.algorithm).room_for_transitions(config, spaces.row)
+    room = algorithm_class(config.learner.algorithm).room_for_transitions(config, spaces.row)
     return min(room, MOST_LOADED_BYTES // spaces.row.itemsize)
 
 
@@ -144,45 +182,6 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
         found.append(rows)
         lines.append(f"replay: {len(rows):,} of the {count:,} transitions of {source}")
     return found, lines
-
-
-def _own(
-    config: TrainConfig,
-    setup: Setup,
-    spaces: Spaces,
-    room: int,
-    listing: Listing,
-    examine_file: Callable[[Path], Stored | None],
-) -> _Own:
-    """One rank reads and counts each file. Independent ranks share no rows, so also read their lineage. Collective."""
-    comm, exchange = setup.comm, config.exchange.exchange
-    paths = listing.paths
-    mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
-    wanted = sorted(mine | (_lineage(listing.sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
-    found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
-    files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
-    outdated = [key for key, file in files.items() if _is_of_other_settings(file, config, setup.info.key)]
-    set_aside = comm.allreduce(sum(files[key].count for key in outdated if key in mine))
-    files = {key: file for key, file in files.items() if key not in outdated}
-    counts = np.zeros(setup.info.segment, np.int64)
-    for (segment, _), file in files.items():
-        counts[segment] += file.count
-    if exchange != "none":
-        counts = comm.allreduce(counts)
-    # Of each segment, what the later ones leave room for.
-    shares = np.clip((room - (counts.sum() - counts.cumsum())) / np.maximum(counts, 1), 0, 1)
-    read = on_all_ranks(comm, lambda: {key: _read(file, shares[key[0]], spaces) for key, file in files.items()})
-    steps = sum(count + files[key].skipped for key, (_, count) in read.items())
-    valid = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
-    rows = joined((read.pop(key)[0] for key in files), spaces)
-    if exchange != "none":
-        rows, steps = joined(comm.allgather(rows), spaces), comm.allreduce(steps)
-    if not len(rows):
-        # Older rows may be valid, but nothing can be learned from an empty replay.
-        steps = 0
-    if exchange == "allreduce":
-        rows = rows[(rows["trajectory"] + rows["step"] // STRETCH) % comm.size == comm.rank]
-    return _Own(rows[np.lexsort((rows["step"], rows["trajectory"] >> AGENT_BITS))], steps, valid, set_aside)
 
 
 def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:

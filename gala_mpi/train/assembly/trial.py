@@ -15,11 +15,9 @@ import torch
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.random_env import RandomEnv
 from gala_mpi.envs.vector_env import SerialVectorEnv
-from gala_mpi.learning.algorithms.base import Context, Controls
+from gala_mpi.learning.algorithms.base import Context, algorithm_class
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.stopwatch import Stopwatch
 from gala_mpi.train.assembly.model import draw_networks, with_statistics
 from gala_mpi.train.process_state import kept_generators
 from gala_mpi.user_code import kind_and_text
@@ -77,8 +75,9 @@ def trial_update(config: TrainConfig, like: Simulators, device: torch.device, se
         simulators.checks.skip_bounds()
         model = Model(*draw_networks(config, simulators), device)
         shown, statistics = with_statistics(config, simulators, model.actor)
-        context = Context(config, 1, model, shown, statistics, lambda: RATE, Controls(), Stopwatch())
-        algorithm, before = spec_for(learner.algorithm).build(context), model.flat.data.clone()
+        context = Context(config, ranks=1, model=model, simulators=shown, statistics=statistics, rate=lambda: RATE)
+        algorithm = algorithm_class(learner.algorithm)(context)
+        before = model.flat.data.clone()
         algorithm.start(SIMULATORS * seed, torch.Generator().manual_seed(seed), torch.float32)
         algorithm.advance(0.0, measure=False)
     return [

@@ -18,14 +18,13 @@ from gala_mpi.gossip.moments import Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.frames import pixels_of
 from gala_mpi.learning.policies.normalisation import reward_columns
-from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.mpi.collective import on_first_rank
 from gala_mpi.runs.checkpoint import FOLDER
 from gala_mpi.runs.comparable import TASK
-from gala_mpi.runs.run_folder import trained_config
+from gala_mpi.runs.run_folder import RunInfo, trained_config
 from gala_mpi.runs.spaces_file import read_spaces
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.rank import Setup
-from gala_mpi.train.settings.inheritance import check_meaning
+from gala_mpi.settings.resolve import check_meaning
 from gala_mpi.user_code import is_nameless
 
 if TYPE_CHECKING:
@@ -37,18 +36,18 @@ REMEDY = "use the same spaces and network"
 log = logging.getLogger(__name__)
 
 
-def adopt_layout(config: TrainConfig, setup: Setup, simulators: Simulators) -> None:
+def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
     """Give rank 0, which the others follow, the trained run's order of Dict keys. Collective. Raises UsageError."""
     if (source := config.run.init_from) is None:
         return
 
     def arrange() -> None:
-        resumes = setup.info.segment and (setup.info.folder / FOLDER).exists()
-        if setup.comm.rank == 0 and not resumes and (layout := read_spaces(source)):
+        resumes = info.segment and (info.folder / FOLDER).exists()
+        if not resumes and (layout := read_spaces(source)):
             for warning in adopt(simulators, config.environment, layout, str(source)):
                 log.warning("%s", warning)
 
-    on_all_ranks(setup.comm, arrange)
+    on_first_rank(comm, arrange)
 
 
 def warm_start(
@@ -58,7 +57,7 @@ def warm_start(
     if (source := config.run.init_from) is None:
         return []
     # One rank reads: the other run may still be training.
-    trained, learned = comm.bcast(on_all_ranks(comm, lambda: _read(source) if comm.rank == 0 else None))
+    trained, learned = on_first_rank(comm, lambda: _read(source))
     check_meaning(config, trained)
     views = flat.by_name(flat.data)
     for name in {**views, **learned.tensors}:

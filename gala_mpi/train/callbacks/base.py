@@ -1,4 +1,4 @@
-"""Callbacks: code that runs at the events of a rank's training. The built-in ones use the same events. Local."""
+"""Callbacks: code that runs at the events of a rank's training. The built-in ones use the same events."""
 
 from __future__ import annotations
 
@@ -53,27 +53,41 @@ EVENTS = tuple(name for name in vars(Callback) if name.startswith("on_"))
 
 
 class Dispatcher:
-    """Calls the methods that callbacks override: other events cost nothing. Slow ones run within `away`."""
+    """Calls the methods that callbacks override, so that other events cost nothing.
 
-    def __init__(self, state: TrainingState, away: AbstractContextManager[None]) -> None:
-        self._state, self._away = state, away
-        self.callbacks: list[Callback] = []
+    Args:
+        unlocked: The context in which slow events run, so that the heartbeat thread can stand in for the loop.
+    """
+
+    state: TrainingState
+
+    def __init__(self, unlocked: AbstractContextManager[None]) -> None:
+        self._unlocked = unlocked
+        self.callbacks: Sequence[Callback] = ()
         self._listeners: dict[str, list[Callback]] = {event: [] for event in EVENTS}
 
-    def add(self, callbacks: Sequence[Callback]) -> None:
-        """Call these too, in their order."""
-        self.callbacks += callbacks
-        for event, listeners in self._listeners.items():
-            idle = getattr(Callback, event)
-            listeners += [one for one in callbacks if getattr(getattr(one, event), "__func__", None) is not idle]
+    def connect(self, state: TrainingState, callbacks: Sequence[Callback]) -> None:
+        """Call these callbacks from now on, in their order, with `state`."""
+        self.state = state
+        self.callbacks = callbacks
+        for event in EVENTS:
+            default = getattr(Callback, event)
+            self._listeners[event] = [
+                callback for callback in callbacks if getattr(getattr(callback, event), "__func__", None) is not default
+            ]
 
     def emit(self, event: str, *arguments: object) -> None:
-        """An event whose listeners may take minutes."""
+        """Emit an event whose listeners may take minutes."""
         if self._listeners[event]:
-            with self._away:
+            with self._unlocked:
                 self.emit_directly(event, *arguments)
 
+    def emit_episodes(self, episodes: Sequence[Episode]) -> None:
+        """Emit `on_episode` for each episode."""
+        for episode in episodes:
+            self.emit("on_episode", episode)
+
     def emit_directly(self, event: str, *arguments: object) -> None:
-        """A quick event, or one from within another."""
+        """Emit a quick event, or one from within another."""
         for listener in self._listeners[event]:
-            getattr(listener, event)(self._state, *arguments)
+            getattr(listener, event)(self.state, *arguments)

@@ -5,25 +5,34 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
+from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
+from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.learning.policies.outliers import Warnings
+from gala_mpi.runs.lease import Lease
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.decline import DeclineWarning
-from gala_mpi.train.callbacks.memory_growth import MemoryGrowthWarning
+from gala_mpi.train.callbacks.memory_growth import MemoryGrowthWarning, ranks_on_node
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.rank import STUCK_FILES, Rank
+from gala_mpi.train.rank import Position, RankDeadlines
+from gala_mpi.train.records.metrics import Metrics
 from gala_mpi.train.records.monitor import Monitor, per_second
 from gala_mpi.train.records.pace import Pace
 from gala_mpi.train.result import Score
+from gala_mpi.train.trainer import Trainer
 from gala_mpi.units import duration
 
 if TYPE_CHECKING:
+    from gala_mpi.train.coordination.run_table import RunTable
     from gala_mpi.train.records.curves import Curves
 
 # For each transition. From here on SAC's gradient steps cost less than the steps that they save.
@@ -32,47 +41,70 @@ SLOW_STEP_S = 0.005
 # ends after START_UP_S, which leaves out the ranks' first checkpoints and whatever a simulator does only once.
 FORECAST_STEPS, FORECAST_S, START_UP_S = 2, 20.0, 10.0
 # Shorter runs and updates are not worth a mention.
-LONG_RUN_S, LONG_UPDATE_S = 600.0, 5.0
+LONG_RUN_S = 600.0
+NOTABLE_UPDATE_S = 5.0
 
 
-def builtin_callbacks(rank: Rank, *, verbose: bool) -> Iterator[Callback]:
-    """Those of this run."""
-    yield LeaseHolder(rank)
-    yield DeclineWarning(rank.parts.run_table)
-    yield MemoryGrowthWarning(rank)
+def builtin_callbacks(trainer: Trainer, *, verbose: bool) -> Iterator[Callback]:
+    """Yield the callbacks that the settings ask for. Those that print progress need `verbose`."""
+    config = trainer.config
+    run_table = trainer.peers.run_table
+    yield LeaseHolder(run_table, trainer.lease)
+    yield DeclineWarning(run_table)
+    leaders = trainer.peers.progress_thread.leaders
+    site = Site(trainer.comm.rank * config.environment.simulators, root=trainer.info.folder)
+    yield MemoryGrowthWarning(
+        trainer.position,
+        trainer.algorithm,
+        ranks_on_node=ranks_on_node(leaders, trainer.comm.rank) * config.environment.ranks_per_simulator,
+        find_outside=lambda: kind_of(config.environment).outside_processes(site),
+    )
     if verbose:
-        yield ProgressDisplay(rank)
-        yield Forecast(rank)
-        yield SlowStepsHint(rank)
-    if rank.config.record.tensorboard:
-        yield TensorBoard(rank)
-    if rank.config.record.sketch_gradients:
-        yield GradientSketches(rank)
-    if rank.config.run.stop_at_return is not None:
-        yield StopAtReturn(rank)
+        yield ProgressDisplay(run_table, trainer.deadlines, trainer.position, trainer.simulators.count)
+        yield Forecast(trainer.position, trainer.simulators.count)
+        yield SlowStepsHint(trainer.simulators, trainer.lock.step_s)
+    if config.record.tensorboard:
+        yield TensorBoard(run_table, trainer.deadlines, trainer.recorder.metrics)
+    if config.record.sketch_gradients:
+        yield GradientSketches(trainer.recorder.metrics)
+    if config.run.stop_at_return is not None:
+        yield StopAtReturn(run_table, config.run.stop_at_return)
 
 
-class _OfRank(Callback):
-    def __init__(self, rank: Rank) -> None:
-        self._rank, self._run_table = rank, rank.parts.run_table
+@dataclass
+class LeaseHolder(Callback):
+    """Has the logging rank renew the lease, also one that has taken over from a lost rank."""
 
-
-class LeaseHolder(_OfRank):
-    """The logging rank renews the lease, also one that has taken over from a lost rank."""
+    run_table: RunTable
+    lease: Lease
 
     def on_poll(self, state: TrainingState) -> None:
-        """Hold it from now on, if this is that rank."""
-        if self._run_table.logging_rank == state.rank:
-            self._rank.setup.lease.hold()
+        """Hold the lease from now on, if this is the logging rank."""
+        if self.run_table.logging_rank == state.rank:
+            self.lease.hold()
 
 
-class _Display(_OfRank, ABC):
+@dataclass
+class OutlierWarnings(Callback):
+    """Gives the warnings on outliers that the normalisation has held back."""
+
+    warnings: Warnings
+
+    def on_end(self, state: TrainingState) -> None:
+        """Give them now."""
+        self.warnings.finish()
+
+
+class _Display(Callback, ABC):
     """Shows the whole run on the logging rank, which may change in the middle of it."""
 
-    _view: Monitor | Curves | None = None
+    def __init__(self, run_table: RunTable, deadlines: RankDeadlines) -> None:
+        self._run_table = run_table
+        self._deadlines = deadlines
+        self._view: Monitor | Curves | None = None
 
     @abstractmethod
-    def _open(self, every_s: float, total_steps: int) -> Monitor | Curves: ...
+    def _open(self, state: TrainingState) -> Monitor | Curves: ...
 
     def on_start(self, state: TrainingState) -> None:
         # What it needs is loaded before the first update, not in it.
@@ -81,21 +113,25 @@ class _Display(_OfRank, ABC):
     def on_poll(self, state: TrainingState) -> None:
         if self._run_table.logging_rank != state.rank:
             return
-        self._view = self._view or self._open(state.config.record.progress_every_s, state.total_steps)
+        self._view = self._view or self._open(state)
         if self._view.due():
-            with self._rank.limit(STUCK_FILES):
+            with self._deadlines.files():
                 self._view.show(self._run_table.overview())
 
     def close(self) -> None:
         if self._view is not None:
-            with self._rank.limit(STUCK_FILES):
+            with self._deadlines.files():
                 self._view.close(self._run_table.overview())
 
 
 class ProgressDisplay(_Display):
-    """The line of progress."""
+    """Prints the line of progress of a run whose ranks each have the given number of `simulators`."""
 
-    _first = math.nan
+    def __init__(self, run_table: RunTable, deadlines: RankDeadlines, position: Position, simulators: int) -> None:
+        super().__init__(run_table, deadlines)
+        self._position = position
+        self._simulators = simulators
+        self._first_reward = math.nan
 
     def on_poll(self, state: TrainingState) -> None:
         """Note the steps, also between two lines."""
@@ -103,69 +139,98 @@ class ProgressDisplay(_Display):
             self._pace.note(time.monotonic(), self._run_table.total_steps)
         super().on_poll(state)
 
-    def _open(self, every_s: float, total_steps: int) -> Monitor:
-        rank = self._rank
-        self._pace = Pace(time.monotonic(), self._run_table.total_steps, rank.simulators.count * rank.setup.comm.size)
-        return Monitor(rank.config.run, every_s, rank.position.zero_s + rank.origin.time_s, self._pace, self._rewards)
-
     def on_update(self, state: TrainingState) -> None:
         """Keep the reward of the policy before it has learned."""
-        if "policy_loss" not in self._rank.position.metrics or math.isnan(self._first):
-            self._first = self._reward()
+        if "policy_loss" not in self._position.metrics or math.isnan(self._first_reward):
+            self._first_reward = self._reward()
+
+    def _open(self, state: TrainingState) -> Monitor:
+        self._pace = Pace(time.monotonic(), self._run_table.total_steps, self._simulators * state.size)
+        begin_s = self._position.zero_s + self._position.start.time_s
+        return Monitor(state.config.run, state.config.record.progress_every_s, begin_s, self._pace, self._rewards)
 
     def _reward(self) -> float:
-        return float(self._rank.position.metrics.get("reward_per_step", math.nan))
+        return float(self._position.metrics.get("reward_per_step", math.nan))
 
     def _rewards(self) -> str:
-        return "" if math.isnan(self._first) else f"reward per step {self._reward():.4g} (at first {self._first:.4g})"
+        if math.isnan(self._first_reward):
+            return ""
+        return f"reward per step {self._reward():.4g} (at first {self._first_reward:.4g})"
 
 
-class Forecast(_OfRank):
-    """Rank 0 says once how long the budget will take."""
+class TensorBoard(_Display):
+    """Writes the curves of --tensorboard."""
 
-    _done, _steps = False, 0
-    _since: tuple[float, int] | None = None
+    def __init__(self, run_table: RunTable, deadlines: RankDeadlines, metrics: Metrics) -> None:
+        super().__init__(run_table, deadlines)
+        self._metrics = metrics
+
+    def _open(self, state: TrainingState) -> Curves:
+        from gala_mpi.train.records.curves import Curves
+
+        folder = state.folder / "tensorboard" / "live"
+        return Curves(folder, state.config.record.progress_every_s, state.total_steps, self._metrics)
+
+
+class Forecast(Callback):
+    """Has rank 0 say once how long the budget will take, where each rank has the given number of `simulators`."""
+
+    def __init__(self, position: Position, simulators: int) -> None:
+        self._position = position
+        self._simulators = simulators
+        self._done = False
+        self._begin_s = 0.0
+        self._steps = 0
+        self._measured_since: tuple[float, int] | None = None
 
     def on_start(self, state: TrainingState) -> None:
-        """Note where this start begins."""
-        self._begin_s, self._steps = state.time_s, self._rank.position.paid_steps
+        """Note where this segment begins."""
+        self._begin_s = state.time_s
+        self._steps = self._position.paid_steps
 
     def on_poll(self, state: TrainingState) -> None:
-        """Right after a step of its own, which it takes for those of all ranks: their counts arrive later."""
-        rank, before = self._rank, self._steps
-        if self._done or state.rank or (steps := rank.position.paid_steps) == before:
+        """Measure right after a step of this rank, which stands for all, since the others' counts arrive later."""
+        steps = self._position.paid_steps
+        if self._done or state.rank or steps == self._steps:
             return
-        self._steps, now_s = steps, state.time_s
+        self._steps = steps
+        now_s = state.time_s
         if now_s - self._begin_s < START_UP_S:
             return
-        self._since = since_s, since_steps = self._since or (now_s, steps)
-        if steps - since_steps < FORECAST_STEPS * rank.simulators.count or now_s - since_s < FORECAST_S:
+        since_s, since_steps = self._measured_since = self._measured_since or (now_s, steps)
+        if steps - since_steps < FORECAST_STEPS * self._simulators or now_s - since_s < FORECAST_S:
             return
-        self._done, speed = True, (steps - since_steps) * state.size / (now_s - since_s)
-        taken = (steps - rank.origin.agent_steps - rank.origin.under_way) * state.size
-        left_s = (state.config.run.total_steps - rank.origin.total_steps - taken) / speed
-        rollout_s = rank.simulators.count * state.config.learner.rollout_steps * state.size / speed
+        self._done = True
+        speed = (steps - since_steps) * state.size / (now_s - since_s)
+        start = self._position.start
+        new_steps = (steps - start.agent_steps - start.under_way) * state.size
+        left_s = (state.config.run.total_steps - start.total_steps - new_steps) / speed
+        rollout_s = self._simulators * state.config.learner.rollout_steps * state.size / speed
         if left_s > LONG_RUN_S:
-            each = f", and each update {duration(rollout_s)}" if rollout_s > LONG_UPDATE_S else ""
+            each = f", and each update {duration(rollout_s)}" if rollout_s > NOTABLE_UPDATE_S else ""
             output.say(f"forecast: at {per_second(speed)} the rest of the budget takes {duration(left_s)}{each}")
 
 
-class SlowStepsHint(_OfRank):
-    """Rank 0 points to an algorithm that needs fewer steps, once."""
+@dataclass
+class SlowStepsHint(Callback):
+    """Has rank 0 point to an algorithm that needs fewer steps, once. `step_s` has the durations of the last steps."""
 
-    _done = False
+    simulators: Simulators
+    step_s: Collection[float]
+    done: bool = False
 
     def on_poll(self, state: TrainingState) -> None:
-        """If the last steps were all slow, and that algorithm could take this run."""
-        simulators, step_s = self._rank.simulators, min(self._rank.handover.step_s)
-        if self._done or state.rank or step_s < SLOW_STEP_S * simulators.count / len(simulators.groups):
+        """Give the hint if the last steps were all slow, and that algorithm could take this run."""
+        simulators = self.simulators
+        step_s = min(self.step_s)
+        if self.done or state.rank or step_s < SLOW_STEP_S * simulators.count / len(simulators.groups):
             return
-        self._done = True
+        self.done = True
         if (name := spec_for(state.config.learner.algorithm).fewer_steps_with) is None:
             return
         with suppress(ConfigError):
             spec_for(name).check(state.config)
-            spec_for(name).check_spaces(state.config, simulators.observations, simulators.actions)
+            algorithm_class(name).check_spaces(state.config, simulators.observations, simulators.actions)
             cost = step_cost(step_s, simulators.count // len(simulators.groups), simulators.agents)
             output.say(f"hint: {cost}; --algorithm {name} often needs far fewer steps")
 
@@ -178,43 +243,40 @@ def step_cost(together_s: float, rows: int, agents: int) -> str:
     return f"{each} ({together_s:.2g} s for all {rows:,} {'simulators' if agents == 1 else 'agents'} together)"
 
 
-class TensorBoard(_Display):
-    """--tensorboard."""
+@dataclass
+class GradientSketches(Callback):
+    """Records the sketches of --sketch-gradients."""
 
-    def _open(self, every_s: float, total_steps: int) -> Curves:
-        from gala_mpi.train.records.curves import Curves
-
-        return Curves(self._rank.setup.info.folder / "tensorboard" / "live", every_s, total_steps, self._rank.metrics)
-
-
-class GradientSketches(_OfRank):
-    """--sketch-gradients."""
+    metrics: Metrics
 
     def on_gradient(self, state: TrainingState) -> None:
-        """Sketch it, if that is due."""
-        self._rank.metrics.sketch_gradient_if_due(state.time_s, state.update + 1)
+        """Sketch the gradient, if that is due."""
+        self.metrics.sketch_gradient_if_due(state.time_s, state.update + 1)
 
 
-class StopAtReturn(_OfRank):
-    """--stop-at-return."""
+@dataclass
+class StopAtReturn(Callback):
+    """Ends the run when it reaches the `threshold` of --stop-at-return."""
 
-    _due = False
+    run_table: RunTable
+    threshold: float
+    due: bool = False
 
     def on_episode(self, state: TrainingState, episode: object) -> None:
-        """The mean has changed."""
-        self._due = state.config.run.eval_every is None
+        """Note that the mean return has changed."""
+        self.due = state.config.run.eval_every is None
 
     def on_update(self, state: TrainingState) -> None:
-        """Without evaluations, the mean of the progress line decides, once lucky or short episodes cannot."""
-        due, self._due = self._due, False
-        if due and (seen := self._run_table.overview()).decisive:
-            self._judge(state, "mean", seen.mean_return)
+        """Without evaluations, go by the mean of the progress line, once lucky or short episodes cannot sway it."""
+        if self.due and (overview := self.run_table.overview()).decisive:
+            self._judge(state, "mean", overview.mean_return)
+        self.due = False
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """With evaluations, they alone decide. One whose episodes were cut short or have failed ends no run."""
+        """With evaluations, go by them alone. One whose episodes were cut short or have failed ends no run."""
         if not score.cut and not kind_of(state.config.environment).has_failed(score.values):
             self._judge(state, "evaluation", score.mean_return)
 
     def _judge(self, state: TrainingState, kind: str, value: float) -> None:
-        if (threshold := state.config.run.stop_at_return) is not None and value >= threshold:
-            state.stop(f"{kind} return {value:g} reached --stop-at-return {threshold:g}")
+        if value >= self.threshold:
+            state.stop(f"{kind} return {value:g} reached --stop-at-return {self.threshold:g}")

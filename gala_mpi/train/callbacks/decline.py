@@ -7,6 +7,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
+from gala_mpi.runs.trend import LOOK_EVERY, Sample, Trend, standard_deviation, trend
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.train.callbacks.base import Callback
 
@@ -16,18 +17,7 @@ if TYPE_CHECKING:
     from gala_mpi.train.callbacks.state import TrainingState
     from gala_mpi.train.coordination.run_table import Overview, RunTable
 
-# By so many standard errors the first mean may have been lucky.
-LUCK = 4.0
-# Means of equal returns differ by less than this share.
-ROUNDING = 1e-6
-# In episodes of the whole job. A look costs as much as a short update.
-LOOK_EVERY = 10
 log = logging.getLogger(__name__)
-
-
-def _deviation(values: Collection[float]) -> float:
-    mean = sum(values) / max(len(values), 1)
-    return math.hypot(*(value - mean for value in values)) / math.sqrt(max(len(values) - 1, 1))
 
 
 def episode_deviation(own: Collection[float], of_ranks: Sequence[float], averaged: int) -> float:
@@ -35,15 +25,7 @@ def episode_deviation(own: Collection[float], of_ranks: Sequence[float], average
 
     The larger counts. In a large job a rank has few episodes, and in any job it may miss a rare outcome.
     """
-    return max(_deviation(own), _deviation(of_ranks) * math.sqrt(averaged / len(of_ranks)))
-
-
-def has_declined(first: Overview, now: Overview, deviation: float) -> bool:
-    """Whether noise of this `deviation` per episode cannot explain the fall, however long the run has been watched."""
-    # The lowest of n independent means lies about sqrt(2 ln n) standard errors below their expectation.
-    windows = 1 + max(now.episodes - first.episodes, 0) / now.averaged
-    noise = LUCK / math.sqrt(first.averaged) + math.sqrt(2 * math.log(windows) / now.averaged)
-    return first.mean_return - now.mean_return > noise * deviation + ROUNDING * abs(first.mean_return)
+    return max(standard_deviation(own), standard_deviation(of_ranks) * math.sqrt(averaged / len(of_ranks)))
 
 
 def remedies(config: TrainConfig) -> str:
@@ -57,7 +39,9 @@ class DeclineWarning(Callback):
     def __init__(self, run_table: RunTable) -> None:
         self._run_table = run_table
         self._first: tuple[Overview, float] | None = None
-        self._unseen, self._warned = 0, False
+        self._unseen = 0
+        self._looks = 0
+        self._warned = False
 
     def on_episode(self, state: TrainingState, episode: Episode) -> None:
         """The mean has changed."""
@@ -69,9 +53,14 @@ class DeclineWarning(Callback):
             return
         if not (now := self._run_table.overview()).decisive:
             return
-        self._unseen, deviation = 0, episode_deviation(*self._run_table.returns(), now.averaged)
+        self._unseen = 0
+        self._looks += 1
+        deviation = episode_deviation(*self._run_table.returns(), now.averaged)
         first, first_deviation = self._first = self._first or (now, deviation)
-        if has_declined(first, now, max(deviation, first_deviation)):
+        deviation = max(deviation, first_deviation)
+        before = Sample(first.averaged, first.mean_return, deviation)
+        after = Sample(now.averaged, now.mean_return, deviation)
+        if trend(before, after, looks=self._looks) is Trend.FALLING:
             self._warned = True
             log.warning(
                 "the mean return is getting worse: %s, and %s. Unless the environment gets harder by design or the "

@@ -11,16 +11,16 @@ import os
 import threading
 import time
 from array import array
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.envs.instance import Site
-from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.workers.descendants import descendants, private_bytes
+from gala_mpi.learning.algorithms.base import Algorithm
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.rank import Rank
+from gala_mpi.train.rank import Position
 from gala_mpi.train.records.host import CGROUPS, memory_limit
 from gala_mpi.units import duration, in_units
 
@@ -39,6 +39,11 @@ LIMIT_SHARE = 0.1
 # The ranks of a node leak alike, so each gets its part of that share, but no less than this.
 LEAST_PART_BYTES = 100e6
 log = logging.getLogger(__name__)
+
+
+def ranks_on_node(leaders: list[int], rank: int) -> int:
+    """Count the ranks on the node of `rank`, given the lowest rank on each rank's node."""
+    return leaders.count(leaders[rank])
 
 
 def notable_growth_bytes(limit_bytes: int, ranks: int) -> float:
@@ -82,10 +87,22 @@ class Growth:
 
 
 class MemoryGrowthWarning(Callback):
-    """Samples only while the rank takes steps, and leaves out what the algorithm fills by design."""
+    """Samples the memory while the rank takes steps.
 
-    def __init__(self, rank: Rank) -> None:
-        self._rank = rank
+    Args:
+        position: Has the rank's steps.
+        algorithm: What it fills by design is left out.
+        ranks_on_node: The number of ranks that share this node's memory.
+        find_outside: Returns the processes on this node that serve the simulators, but are the launcher's children.
+    """
+
+    def __init__(
+        self, position: Position, algorithm: Algorithm, *, ranks_on_node: int, find_outside: Callable[[], list[int]]
+    ) -> None:
+        self._position = position
+        self._algorithm = algorithm
+        self._ranks_on_node = ranks_on_node
+        self._find_outside = find_outside
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="memory growth", daemon=True)
 
@@ -100,10 +117,10 @@ class MemoryGrowthWarning(Callback):
             self._thread.join(END_WITHIN_S)
 
     def _run(self) -> None:
-        position = self._rank.position
+        position = self._position
         limit = memory_limit(Path("/proc/self/cgroup"), CGROUPS)
-        growth = Growth(notable_growth_bytes(limit, self._ranks_on_node()))
-        outside = self._outside_processes()
+        growth = Growth(notable_growth_bytes(limit, self._ranks_on_node))
+        outside = self._find_outside()
         steps = position.paid_steps
         began_s = time.monotonic()
         interval_s = SHORTEST_INTERVAL_S
@@ -115,7 +132,7 @@ class MemoryGrowthWarning(Callback):
             steps = position.paid_steps
             own = private_bytes(os.getpid())
             children = sum(map(private_bytes, {*descendants(os.getpid()), *outside}))
-            if grown := growth.add(now_s, own - self._rank.parts.algorithm.growing_bytes, children):
+            if grown := growth.add(now_s, own - self._algorithm.growing_bytes, children):
                 log.warning(
                     "this rank's memory keeps growing: %s. It is at %s, and all ranks of this node may use %s. A "
                     "simulator or callback may leak: free what each step or episode allocates, or resume the run in "
@@ -125,15 +142,3 @@ class MemoryGrowthWarning(Callback):
                     in_units(limit),
                 )
                 return
-
-    def _ranks_on_node(self) -> int:
-        leaders = self._rank.progress_thread.leaders
-        learners = leaders.count(leaders[self._rank.setup.comm.rank])
-        return learners * self._rank.config.environment.ranks_per_simulator
-
-    def _outside_processes(self) -> list[int]:
-        """Those that serve this rank's simulators on its node, but are the launcher's children."""
-        environment = self._rank.config.environment
-        setup = self._rank.setup
-        site = Site(setup.comm.rank * environment.simulators, root=setup.info.folder)
-        return kind_of(environment).outside_processes(site)

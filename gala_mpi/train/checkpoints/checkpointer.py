@@ -28,7 +28,6 @@ from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.base import Algorithm, Saved
 from gala_mpi.learning.rollout.unfinished import LARGEST_BYTES
-from gala_mpi.poller import Poller
 from gala_mpi.runs.checkpoint import (
     LARGEST_COUNT,
     MOMENTS,
@@ -46,36 +45,11 @@ from gala_mpi.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
-    from gala_mpi.gossip.relay import Relay
-    from gala_mpi.gossip.stream import Stream
     from gala_mpi.train.coordination.run_table import RunTable
 
 # The interval follows the median cost of this many checkpoints, which one stall of the disk does not move.
 TIMED_CHECKPOINTS = 5
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class Parts:
-    """What has a state in a rank."""
-
-    flat: FlatParameters
-    moments: Moments
-    algorithm: Algorithm
-    exchange: Exchange
-    run_table: RunTable
-    stopwatch: Stopwatch
-    poller: Poller
-    relay: Relay | None = None
-    stream: Stream | None = None
-    """Of transitions."""
-    evaluations: Stream | None = None
-    """Of the episodes of evaluations."""
-
-    @property
-    def streams(self) -> list[Stream]:
-        """Those that the run has."""
-        return [one for one in (self.stream, self.evaluations) if one is not None]
 
 
 @dataclass(frozen=True)
@@ -94,19 +68,53 @@ class Checkpointer:
 
     Milestones are the first and the last checkpoint, and one every `every_s` or LONGEST_INTERVAL_S seconds. Only they
     compete for the best: the maximum of a noisy mean over many more would flatter, and depend on the disk's speed.
+
+    Args:
+        folder: The folder of this rank's checkpoints.
+        identity: The run, segment and rank that they belong to.
+        flat: The parameters.
+        moments: The running statistics that belong to them.
+        algorithm: Has the optimisers, and a state of its own.
+        exchange: Has the counters of the exchange.
+        run_table: Has the steps of all ranks.
+        stopwatch: Has the time of each part of the updates.
+        every_s: The interval in seconds, or None.
+        simulators: The number of this rank's simulators.
+
+    Attributes:
+        failing: Whether the last checkpoint could not be written.
     """
 
     def __init__(
-        self, folder: CheckpointFolder, parts: Parts, identity: Identity, every_s: float | None, simulators: int = 1
+        self,
+        folder: CheckpointFolder,
+        identity: Identity,
+        *,
+        flat: FlatParameters,
+        moments: Moments,
+        algorithm: Algorithm,
+        exchange: Exchange,
+        run_table: RunTable,
+        stopwatch: Stopwatch,
+        every_s: float | None,
+        simulators: int = 1,
     ) -> None:
-        self._folder, self._parts, self._identity, self._every_s = folder, parts, identity, every_s
+        self._folder = folder
+        self.identity = identity
+        self._flat = flat
+        self._moments = moments
+        self._algorithm = algorithm
+        self._exchange = exchange
+        self._run_table = run_table
+        self._stopwatch = stopwatch
+        self._every_s = every_s
         self._next_s = self._next_milestone_s = -math.inf
         self._costs_s: deque[float] = deque(maxlen=TIMED_CHECKPOINTS)
         self._best_return = -math.inf
         self._recent = RecentEpisodes(simulators)
-        self._episodes = self._judged = 0
+        self._episodes = self._episodes_at_start = 0
+        # After this many episodes, a mean that still decides nothing gets a warning.
         self._patience = max(500, 50 * simulators)
-        """Episodes after which a mean that still decides nothing gets a warning."""
         self.failing = False
 
     def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
@@ -118,7 +126,7 @@ class Checkpointer:
 
     def settle(self) -> None:
         """At the end of an update, after its episodes: see `RecentEpisodes.settle`. Warns if they never decide."""
-        if not self._recent.settle() and self._episodes - self._judged >= self._patience:
+        if not self._recent.settle() and self._episodes - self._episodes_at_start >= self._patience:
             self._patience = LARGEST_COUNT
             log.warning(
                 "a simulator finishes hardly any episodes, so the mean return may choose no best checkpoint, nor "
@@ -143,21 +151,21 @@ class Checkpointer:
         if self._every_s is not None:
             return
         self._costs_s.append(cost_s)
-        interval_s = checkpoint_interval_s(statistics.median_low(self._costs_s), self._identity.size, self._nbytes())
+        interval_s = checkpoint_interval_s(statistics.median_low(self._costs_s), self.identity.size, self._nbytes())
         # A rank's turn moves with the interval, and might otherwise come again at once.
         self._next_s = min(self._next_turn_s(time_s + interval_s / 2, interval_s), self._next_milestone_s)
 
     def _next_turn_s(self, time_s: float, interval_s: float) -> float:
         # Ranks in step would each wait for all the others' checkpoints: there all write at once.
-        phase = 0.0 if self._parts.exchange.synchronous else self._identity.rank / self._identity.size
+        phase = 0.0 if self._exchange.synchronous else self.identity.rank / self.identity.size
         return next_turn_s(time_s, interval_s, phase)
 
     def _nbytes(self) -> int:
-        return sum(values.nbytes for values in named_tensors(self._parts.flat, self._parts.algorithm).values())
+        return sum(values.nbytes for values in named_tensors(self._flat, self._algorithm).values())
 
     def turn_s(self, longest_s: float) -> float:
         """Seconds to this rank's turn at the start and at the end of a run, which are the same instant on all ranks."""
-        return turn_s(self._identity.rank, self._identity.size, self._nbytes(), longest_s)
+        return turn_s(self.identity.rank, self.identity.size, self._nbytes(), longest_s)
 
     @property
     def finite(self) -> bool:
@@ -165,7 +173,7 @@ class Checkpointer:
 
         An exchange on a GPU finds them an update later.
         """
-        return bool(self._parts.flat.data.isfinite().all())
+        return bool(self._flat.data.isfinite().all())
 
     def save(
         self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None, *, milestone: bool = True
@@ -176,12 +184,11 @@ class Checkpointer:
         """
         if not self.finite:
             return None
-        identity = self._identity
         if milestone:
             self._next_s = self._next_milestone_s = self._next_turn_s(time_s, self._every_s or LONGEST_INTERVAL_S)
         mean, _, averaged = self._recent.means()[0]
-        news = self._episodes > self._judged and averaged >= ENOUGH_EPISODES and not self._recent.provisional
-        best = milestone and news and mean > self._best_return and not evaluates(identity.config)
+        news = self._episodes > self._episodes_at_start and averaged >= ENOUGH_EPISODES and not self._recent.provisional
+        best = milestone and news and mean > self._best_return and not evaluates(self.identity.config)
         facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
             self._check_whose_folder()
@@ -217,77 +224,76 @@ class Checkpointer:
                 log.warning("%s: the best checkpoint cannot be written (%s)", self._folder.path, first_line(error))
 
     def _facts(self, update: int, agent_steps: int, time_s: float, best_return: float) -> Facts:
-        parts, identity = self._parts, self._identity
         return Facts(
-            **vars(identity),
+            **vars(self.identity),
             update=update,
             agent_steps=agent_steps,
-            total_steps=max(parts.run_table.total_steps, agent_steps),
+            total_steps=max(self._run_table.total_steps, agent_steps),
             episodes=self._episodes,
             time_s=time_s,
             best_return=best_return,
             recent=self._recent.state(),
-            counters=vars(parts.exchange.counters).copy(),
-            seconds=dict(parts.stopwatch.seconds),
-            neighbours={str(neighbour.rank): neighbour.update for neighbour in parts.exchange.in_neighbours},
+            counters=vars(self._exchange.counters).copy(),
+            seconds=dict(self._stopwatch.seconds),
+            neighbours={str(neighbour.rank): neighbour.update for neighbour in self._exchange.in_neighbours},
         )
 
     def _check_whose_folder(self) -> None:
         """Raise FileNotFoundError if another run has the place of this one's folder."""
         with contextlib.suppress(ConfigError):
-            if run_id_of(self._folder.run) != self._identity.run_id:
+            if run_id_of(self._folder.run) != self.identity.run_id:
                 raise FileNotFoundError(errno.ENOENT, "another run has replaced the folder", str(self._folder.run))
 
     def _tensors(self, noise: torch.Tensor | None = None) -> dict[str, npt.NDArray[Any]]:
-        parts = self._parts
-        found = {name: view.cpu().numpy() for name, view in named_tensors(parts.flat, parts.algorithm, noise).items()}
-        if parts.moments.size:
+        found = {name: view.cpu().numpy() for name, view in named_tensors(self._flat, self._algorithm, noise).items()}
+        if self._moments.size:
             # An all-reduce may merge them while the heartbeat thread writes.
-            found[MOMENTS] = parts.moments.copy()
-        found |= {f"{name}.steps": one.steps.cpu().numpy() for name, one in parts.algorithm.optimisers.items()}
-        return found | parts.algorithm.state()
+            found[MOMENTS] = self._moments.copy()
+        found |= {f"{name}.steps": one.steps.cpu().numpy() for name, one in self._algorithm.optimisers.items()}
+        return found | self._algorithm.state()
 
     def restore(self, resumption: Resumption) -> bool:
         """Give the parts the state that they go on from. Only what was this rank's own goes on in full.
 
         Whether the simulators go on too.
         """
-        parts, facts, learner = self._parts, resumption.checkpoint.facts, resumption.learner
-        for name, view in named_tensors(parts.flat, parts.algorithm).items():
+        facts = resumption.checkpoint.facts
+        learner = resumption.learner
+        for name, view in named_tensors(self._flat, self._algorithm).items():
             view.copy_(torch.from_numpy(learner.tensors[name]))
-        restore_moments(parts.moments, resumption)
-        for name, optimiser in parts.algorithm.optimisers.items():
+        restore_moments(self._moments, resumption)
+        for name, optimiser in self._algorithm.optimisers.items():
             # Checkpoints that lack them are of RMSprop, which took one step an update.
             optimiser.steps.fill_(int(learner.tensors.get(f"{name}.steps", learner.facts.update)))
         # Returns of another task say nothing of this one.
-        task = task_of(self._identity.config)
-        same = environment_of(facts.config) == environment_of(self._identity.config)
+        task = task_of(self.identity.config)
+        same = environment_of(facts.config) == environment_of(self.identity.config)
         tensors = learner.tensors, resumption.checkpoint.tensors
         saved = Saved(learner.facts.update, *tensors, resumption.own, same, resumption.current)
-        continues = parts.algorithm.restore(saved)
+        continues = self._algorithm.restore(saved)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
-        parts.exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})
+        self._exchange.go_on_from(learner.facts.update, neighbours if resumption.own else {})
 
         def check(best: Checkpoint) -> None:
-            expect(parts.flat, parts.algorithm, self._identity.run_id, best, parts.moments)
+            expect(self._flat, self._algorithm, self.identity.run_id, best, self._moments)
             if best.facts.task != task:
                 raise CheckpointError(f"{best.path}: is of another task")
 
-        self._best_return = self._folder.best_return(largest_bytes(parts.flat), check)
+        self._best_return = self._folder.best_return(largest_bytes(self._flat), check)
         if not resumption.own:
-            parts.run_table.resume_from(resumption.agent_steps, 0)
+            self._run_table.resume_from(resumption.agent_steps, 0)
             return False
-        counters = parts.exchange.counters
+        counters = self._exchange.counters
         for field in dataclasses.fields(counters):
             value, kind = facts.counters.get(field.name, 0), type(getattr(counters, field.name))
             # Integers stay integers, and such as metrics can hold.
             if kind is float or 0 <= value <= LARGEST_COUNT:
                 setattr(counters, field.name, kind(value))
-        parts.stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in parts.stopwatch.seconds})
-        self._episodes = self._judged = facts.episodes
+        self._stopwatch.seconds.update({p: s for p, s in facts.seconds.items() if p in self._stopwatch.seconds})
+        self._episodes = self._episodes_at_start = facts.episodes
         recent = facts.recent if same and not facts.has_old_failure_cost else []
         self._recent.restore(recent, reset=not continues)
-        parts.run_table.resume_from(resumption.agent_steps, facts.episodes, recent, not continues)
+        self._run_table.resume_from(resumption.agent_steps, facts.episodes, recent, not continues)
         return continues
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from gala_mpi.errors import ConfigError
@@ -18,46 +16,43 @@ from gala_mpi.runs.outcome import outdated_after_s, recorded_steps
 from gala_mpi.runs.resume import Resumption, find_checkpoints
 from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Parts, expect, largest_bytes
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer, expect, largest_bytes
+from gala_mpi.train.rank import StartingPoint
 from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
     from gala_mpi.gossip.exchange import Exchange
+    from gala_mpi.train.control.mixing import Communication
 
 NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class Origin:
-    """Where a rank counts from, and what there is to say of it; for a new run, nothing.
-
-    `update` and `agent_steps` are this rank's, `total_steps` those of all, `time_s` seconds of training. Each
-    rank has `kept` so many steps of an unfinished update, which only `total_steps` counts; this one `under_way`.
-    """
-
-    update: int = 0
-    agent_steps: int = 0
-    total_steps: int = 0
-    time_s: float = 0.0
-    lines: list[str] = field(default_factory=list)
-    under_way: int = 0
-    kept: Sequence[int] = ()
 
 
 def find_resumption(
     config: TrainConfig,
     comm: Intracomm,
     info: RunInfo,
+    *,
     algorithm: Algorithm,
     flat: FlatParameters,
     moments: Moments,
     exchange: Exchange,
     rate: float,
 ) -> Resumption | None:
-    """What this rank goes on from. Collective."""
+    """Find the checkpoints that this rank resumes from, or None if the run has none yet. Collective.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        info: The run's folder and id.
+        algorithm: A checkpoint must fit its optimisers.
+        flat: A checkpoint must fit these parameters.
+        moments: A checkpoint must fit these statistics.
+        exchange: Tells whether ranks are in step, and whether an outdated one would harm others.
+        rate: The learning rate, for the warning that the number of ranks has changed.
+    """
     resumption = find_checkpoints(
         comm,
         info.folder,
@@ -87,12 +82,30 @@ def find_resumption(
     return resumption
 
 
-def resume(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer: Checkpointer, parts: Parts) -> Origin:
-    """Give the parts their states back; where the rank counts from. Collective."""
+def resume(
+    comm: Intracomm,
+    info: RunInfo,
+    resumption: Resumption,
+    *,
+    checkpointer: Checkpointer,
+    algorithm: Algorithm,
+    peers: Communication,
+) -> tuple[StartingPoint, list[str]]:
+    """Restore the rank's state, and return its counters with lines that describe the resume. Collective.
+
+    Args:
+        comm: The ranks that learn.
+        info: The run's folder, and how its last segment ended.
+        resumption: The checkpoints of this rank.
+        checkpointer: Restores them.
+        algorithm: Tells how many steps of an unfinished update it has kept.
+        peers: Their run table gets the steps of all ranks.
+    """
+    run_table = peers.run_table
     continuing = comm.allgather(checkpointer.restore(resumption))
-    run_table, kept = parts.run_table, comm.allgather(parts.algorithm.resumed_steps)
+    kept = comm.allgather(algorithm.resumed_steps)
     # Ranks in step must have the same count.
-    agent_steps = resumption.steps_beside(0 if parts.exchange.synchronous else sum(kept))
+    agent_steps = resumption.steps_beside(0 if peers.exchange.synchronous else sum(kept))
     run_table.note_resumed(agent_steps, kept)
     lines = [f"resumes from {run_table.total_steps:,} steps ({_sources(resumption)})"]
     if any(kept):
@@ -100,19 +113,19 @@ def resume(comm: Intracomm, info: RunInfo, resumption: Resumption, checkpointer:
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)
     # Fewer may come from dealing the steps out to the ranks.
     if (lost := paid - run_table.total_steps) >= comm.size:
-        lines += [f"warning: {lost:,} steps of the last start are lost: {_why_lost(info.before, parts.algorithm)}"]
+        lines += [f"warning: {lost:,} steps of the last start are lost: {_why_lost(info.before, algorithm)}"]
     if anew := [rank for rank, whether in enumerate(continuing) if not whether]:
         which = "all ranks" if len(anew) == comm.size else spans(anew)
         lines += [f"simulators and their wrappers are reset on {which}"]
-    return Origin(
+    start = StartingPoint(
         update=resumption.learner.facts.update,
         agent_steps=agent_steps[comm.rank],
         total_steps=run_table.total_steps,
         time_s=resumption.time_s,
-        lines=lines,
         under_way=kept[comm.rank],
         kept=kept,
     )
+    return start, lines
 
 
 def _sources(resumption: Resumption) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from gala_mpi.train.machine import placement
 
@@ -12,18 +12,21 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 
-def threads_asked_for() -> int:
-    """The first number of OMP_NUM_THREADS, or 0 if it is not set, or to something else."""
+class CoreShare(NamedTuple):
+    """A rank's fair share of `threads`, and whether more ranks run on its cores than there are cores."""
+
+    threads: int
+    oversubscribed: bool
+
+
+def share_cores(comm: Intracomm) -> CoreShare:
+    """Find this rank's share of its node's cores. Collective."""
+    placements = comm.allgather(placement.placed(platform.node(), os.environ))
+    oversubscribed = placement.sharing(placements, comm.rank) > len(placements[comm.rank].cpus)
+    return CoreShare(placement.share(placements, comm.rank), oversubscribed)
+
+
+def requested_threads() -> int:
+    """Return the first number in OMP_NUM_THREADS, or 0 if it has none."""
     first = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     return int(first) if first.isdecimal() else 0
-
-
-def threads_of(comm: Intracomm) -> int:
-    """This rank's fair share of its node's cores. Collective."""
-    return placement.share(comm.allgather(placement.placed(platform.node(), os.environ)), comm.rank)
-
-
-def shares_cores(comm: Intracomm) -> bool:
-    """Whether more ranks run on this rank's cores than there are of them. Collective."""
-    placed = comm.allgather(placement.placed(platform.node(), os.environ))
-    return placement.sharing(placed, comm.rank) > len(placed[comm.rank].cpus)

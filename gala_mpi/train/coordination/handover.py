@@ -1,7 +1,7 @@
-"""Who may touch a rank's parts: the loop, or the heartbeat thread while the loop is away in a long call. Local.
+"""The state lock, which decides whether the training loop or the heartbeat thread may touch a rank's state.
 
-The loop holds one lock throughout. It releases it only for a step of the simulators, a callback and an all-reduce. So
-the parts need no locks of their own, and the thread finds parameters and optimiser between two of their steps.
+The loop holds the lock throughout. It releases it only for a step of the simulators, a callback and an all-reduce. So
+nothing else needs a lock of its own, and the thread finds parameters and optimiser between two of their steps.
 """
 
 from __future__ import annotations
@@ -14,95 +14,111 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi import _native
+from gala_mpi.train.rank import RankDeadlines
 
 if TYPE_CHECKING:
     from gala_mpi.envs.environments import Simulators, Step
     from gala_mpi.envs.spaces import Array
-    from gala_mpi.mpi.waiting import Watchdog
 
-LOOK_EVERY_S = 0.1
-# A shorter step without a look of the thread may just be a busy machine.
+HEARTBEAT_EVERY_S = 0.1
+# If the heartbeat thread does not run within a shorter step, the machine may just be busy.
 BLOCKING_S = 2.0
-STUCK = "the heartbeat thread: the file system or the MPI library has not answered"
 
 
 class RolloutAbandonedError(Exception):
     """The run is to stop, and cannot wait for the end of a long rollout."""
 
 
-class Handover:
-    """Made by the loop's thread, which is away within `with handover:`. Does not nest.
+class StateLock:
+    """The lock on a rank's state. The loop's thread makes it, and holds it from then on.
 
-    The loop waits `timeout_s` at most to come back. The thread has no deadline itself: a simulator may hold the GIL.
+    The loop has a deadline to get the lock back. The heartbeat thread has none, since a simulator may hold the GIL.
+
+    Attributes:
+        mutex: The lock itself, which the heartbeat thread tries to acquire.
+        released: The context in which the loop does not hold the lock. It does not nest.
+        releases: How often the loop has released the lock. The loop writes it.
+        wakeups: How often the heartbeat thread has woken. That thread writes it.
+        waiting: Whether the loop waits for other ranks.
+        abandon: Whether the loop is to begin no further step of the simulators.
+        blocked_s: The duration of the simulators' last step if the heartbeat thread could not run in it, else 0.
+        step_s: The durations of the simulators' last steps.
     """
 
-    def __init__(self, watchdog: Watchdog, timeout_s: float) -> None:
-        self._watchdog, self._timeout_s = watchdog, timeout_s
-        self.lock = threading.RLock()
-        self.lock.acquire()
-        self.absences = self.looks = 0
-        """How often the loop has gone away, and how often the thread has looked for it."""
+    def __init__(self, deadlines: RankDeadlines) -> None:
+        self._deadlines = deadlines
+        self.mutex = threading.RLock()
+        self.mutex.acquire()
+        self.released = _Released(self)
+        self.releases = 0
+        self.wakeups = 0
         self.waiting = False
-        """Whether the loop waits for other ranks."""
         self.abandon = False
-        """Whether to begin no further step."""
         self.blocked_s = 0.0
-        """Duration of the last step of the simulators, if the thread could not run in it; else 0."""
         self.step_s = deque([0.0], maxlen=5)
-        """Durations of the last steps of the simulators."""
 
-    def __enter__(self) -> None:
-        self.absences += 1
-        self.lock.release()
-
-    def __exit__(self, *error: object) -> None:
-        self._acquire()
-
-    def _acquire(self) -> None:
-        if not self.lock.acquire(blocking=False):
-            with self._watchdog.excusing(self._timeout_s, STUCK):
-                self.lock.acquire()
+    def acquire(self) -> None:
+        """Take the lock, waiting for the heartbeat thread if it has it."""
+        if not self.mutex.acquire(blocking=False):
+            with self._deadlines.files("the heartbeat thread: the file system or the MPI library has not answered"):
+                self.mutex.acquire()
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
-        """Touch the parts from a callback."""
-        self._acquire()
+    def held(self) -> Iterator[None]:
+        """Hold the lock within a callback, so as to touch the rank's state."""
+        self.acquire()
         try:
             yield
         finally:
-            self.lock.release()
+            self.mutex.release()
 
     @contextlib.contextmanager
     def limit(self, timeout_s: float, complaint: str) -> Iterator[None]:
-        """Wait in a collective call. The deadline moves on while another rank is at work on a long update."""
+        """Release the lock for a collective call, whose deadline moves on while another rank works on a long update."""
         self.waiting = True
         try:
-            with self._watchdog.limit(timeout_s, complaint, renewed=True), self:
+            with self._deadlines.collective(timeout_s, complaint), self.released:
                 yield
         finally:
             self.waiting = False
 
 
-class AttendedSimulators:
-    """Simulators during whose steps the loop is away."""
+class _Released:
+    # A class, since a generator's context would cost a microsecond more in each step of the simulators.
+    def __init__(self, lock: StateLock) -> None:
+        self._lock = lock
 
-    def __init__(self, simulators: Simulators, handover: Handover) -> None:
-        self._simulators, self._handover = simulators, handover
+    def __enter__(self) -> None:
+        self._lock.releases += 1
+        self._lock.mutex.release()
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.acquire()
+
+
+class UnlockingSimulators:
+    """Simulators that release the state lock for each step, and time it."""
+
+    def __init__(self, simulators: Simulators, lock: StateLock) -> None:
+        self._inner = simulators
+        self._lock = lock
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._simulators, name)
+        return getattr(self._inner, name)
 
     def step(self, actions: Array, group: int = 0) -> Step:
-        """As `Simulators.step`. Raises RolloutAbandonedError."""
-        handover = self._handover
-        if handover.abandon:
+        """Step one group of simulators. Raises RolloutAbandonedError if the run cannot wait for that."""
+        lock = self._lock
+        if lock.abandon:
             raise RolloutAbandonedError
         # The first clock leaves out suspensions, but is too coarse for one step.
-        begin_s, exact_s, looks = _native.running_s(), time.monotonic(), handover.looks
-        with handover:
-            step = self._simulators.step(actions, group)
-        took_s = _native.running_s() - begin_s
-        handover.step_s.append(time.monotonic() - exact_s)
-        blocked = took_s >= BLOCKING_S and (handover.looks - looks) * LOOK_EVERY_S < took_s / 4
-        handover.blocked_s = took_s if blocked else 0.0
+        coarse_start_s = _native.running_s()
+        exact_start_s = time.monotonic()
+        wakeups = lock.wakeups
+        with lock.released:
+            step = self._inner.step(actions, group)
+        duration_s = _native.running_s() - coarse_start_s
+        lock.step_s.append(time.monotonic() - exact_start_s)
+        blocked = duration_s >= BLOCKING_S and (lock.wakeups - wakeups) * HEARTBEAT_EVERY_S < duration_s / 4
+        lock.blocked_s = duration_s if blocked else 0.0
         return step

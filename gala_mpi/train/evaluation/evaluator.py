@@ -10,12 +10,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Protocol
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
 
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.layout import Layout, layout_of
+from gala_mpi.envs.layout import layout_of
+from gala_mpi.envs.making import MakeEnv
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.learning.policies.player import BLOCK_SIZE
@@ -24,14 +27,17 @@ from gala_mpi.settings import TrainConfig
 from gala_mpi.train.evaluation.process import ChildEvaluator
 from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator
 from gala_mpi.train.process_state import kept_generators, take_process_back
-from gala_mpi.train.rank import Setup
+from gala_mpi.train.rank import RankDeadlines
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.user_code import one_line
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
 
 log = logging.getLogger(__name__)
 
 
-class Evaluator(Protocol):
+class EpisodeRunner(Protocol):
     """Plays one policy at a time."""
 
     def submit(self, tensors: Tensors) -> None:
@@ -51,39 +57,59 @@ def evaluating_ranks(config: TrainConfig, ranks: int) -> int:
     return ranks if config.exchange.exchange == "none" else 1
 
 
-def make_evaluator(config: TrainConfig, setup: Setup, simulators: Simulators, undo: ExitStack) -> Evaluator | None:
-    """That of rank 0, or of each rank if they share nothing; `undo` closes it. Raises ConfigError."""
-    comm, environment = setup.comm, config.environment
+def make_runner(
+    config: TrainConfig,
+    comm: Intracomm,
+    simulators: Simulators,
+    *,
+    folder: Path,
+    make: MakeEnv,
+    deadlines: RankDeadlines,
+    undo: ExitStack,
+) -> EpisodeRunner | None:
+    """Make the runner of rank 0, or of each rank if they share nothing. Raises ConfigError.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        simulators: The simulators of training, whose layout the new ones get.
+        folder: The run's folder.
+        make: Makes one environment.
+        deadlines: The limit on a step of the simulators.
+        undo: Closes the runner if the start fails.
+    """
+    environment = config.environment
     if comm.rank >= evaluating_ranks(config, comm.size):
         return None
     first = comm.size * environment.simulators + comm.rank * BLOCK_SIZE
-    site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], setup.info.folder, evaluation=True)
+    site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], folder, evaluation=True)
     layout = layout_of(simulators, environment)
-    made: Evaluator | None = None
+    runner: EpisodeRunner | None = None
     if comm.size > 1 and not kind_of(environment).calls_mpi:
         try:
-            made = ChildEvaluator(config, site, layout, isolated=simulators.isolated)
+            runner = ChildEvaluator(config, site, layout, isolated=simulators.isolated)
         except Exception as error:
             log.warning("this rank pauses for evaluations, as a child process cannot play them (%s)", one_line(error))
-    made = made or InlineEvaluator(config, site, layout, setup, isolated=simulators.isolated)
-    undo.callback(made.close)
-    return made
+    if runner is None:
+        runner = InlineRunner(
+            partial(SnapshotEvaluator, config, site, layout, make, isolated=simulators.isolated), deadlines
+        )
+    undo.callback(runner.close)
+    return runner
 
 
 class _CancelledError(Exception):
     """The run is to stop."""
 
 
-class InlineEvaluator:
+class InlineRunner:
     """Plays when it is asked for the result. Training draws the same random numbers as without it."""
 
-    def __init__(self, config: TrainConfig, site: Site, layout: Layout, setup: Setup, *, isolated: bool) -> None:
-        timeout_s = config.environment.simulator_timeout_s
-        complaint = f"a step of an evaluation takes longer than {timeout_s:g} s (--simulator-timeout-s)"
-        self._limit = setup.watchdog.limit(timeout_s, complaint, renewed=True)
+    def __init__(self, make_evaluator: Callable[[], SnapshotEvaluator], deadlines: RankDeadlines) -> None:
+        self._limit = deadlines.simulators("a step of an evaluation")
         self._tensors: Tensors = {}
         with kept_generators():
-            self._evaluator = SnapshotEvaluator(config, site, layout, setup.make, isolated=isolated)
+            self._evaluator = make_evaluator()
         if reason := self._evaluator.simulators.no_worker:
             log.warning(
                 "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "

@@ -21,23 +21,23 @@ from gala_mpi.train.coordination.handover import RolloutAbandonedError
 
 
 @dataclass(frozen=True)
-class Order:
-    """One episode of an `evaluation`. The `seed` is for the player's noise, and for a reset if that is needed."""
+class EpisodeRequest:
+    """One episode of an `evaluation`. The `seed` is for the controller's noise, and for a reset if that is needed."""
 
     evaluation: int
-    player: Baseline
+    controller: Baseline
     seed: int
 
 
 class OwnSimulator(Layer):
     """As `Simulators`, of which there must be one. It cuts an evaluation's episode after `max_steps`.
 
-    It may step in a thread of its own. That thread alone takes from `orders` and adds to `played`.
+    It may step in a thread of its own. That thread alone takes from `requests` and adds to `finished`.
 
     Attributes:
-        orders: The episodes that it is to play.
-        played: Those that it has played, each with the number of its evaluation.
-        goes_on: Is called before each step of an evaluation. If it returns False, the simulator is given up.
+        requests: The episodes that it is to play.
+        finished: Those that it has played, each with the number of its evaluation.
+        should_continue: Is called before each step of an evaluation. If it returns False, the simulator is given up.
         error: What has ended an evaluation. The next step raises it, since the one before has succeeded.
     """
 
@@ -45,9 +45,9 @@ class OwnSimulator(Layer):
         super().__init__(simulators)
         self._max_steps = max_steps
         self._is_evaluating = False
-        self.orders: deque[Order] = deque()
-        self.played: deque[tuple[int, PlayedEpisode]] = deque()
-        self.goes_on: Callable[[], bool] = lambda: True
+        self.requests: deque[EpisodeRequest] = deque()
+        self.finished: deque[tuple[int, PlayedEpisode]] = deque()
+        self.should_continue: Callable[[], bool] = lambda: True
         self.error: Exception | None = None
 
     @property
@@ -72,19 +72,19 @@ class OwnSimulator(Layer):
             raise RolloutAbandonedError
         # An environment may change its action in place.
         step = self._inner.take(taken.copy(), group)
-        if self.orders and self._begins_episode(step):
+        if self.requests and self._begins_episode(step):
             # A worker uses its arrays again.
             step = copy.deepcopy(step)
-            if (observations := self._play_orders(step.observations)) is not None:
+            if (observations := self._run_requests(step.observations)) is not None:
                 step.observations = observations
                 step.present = self._inner.present
         self._transcribe_step(step, taken, group)
         return step
 
     def finish(self) -> None:
-        """After training: drop its unfinished episode, and play the orders that are left. Raises as a step does."""
-        if self.orders and not self._is_evaluating and self.goes_on():
-            self._play_orders(self._inner.reset(self.orders[0].seed))
+        """After training: drop its unfinished episode, and play the requests that are left. Raises as a step does."""
+        if self.requests and not self._is_evaluating and self.should_continue():
+            self._run_requests(self._inner.reset(self.requests[0].seed))
         self.raise_error()
 
     def raise_error(self) -> None:
@@ -105,25 +105,25 @@ class OwnSimulator(Layer):
         # Of several agents, some may begin anew while the episode goes on.
         return bool(step.over.all()) and not self._inner.oldest_episode
 
-    def _play_orders(self, first: Array) -> Array | None:
+    def _run_requests(self, first: Array) -> Array | None:
         """From the `first` observations of an episode; returns those of the next one, or None if it was given up."""
         self._is_evaluating = True
         observations: Array | None = first
-        while self.orders and observations is not None:
-            observations = self._play(self.orders[0], observations)
+        while self.requests and observations is not None:
+            observations = self._run(self.requests[0], observations)
         self._is_evaluating = observations is None
         return observations
 
-    def _play(self, order: Order, observations: Array) -> Array | None:
+    def _run(self, request: EpisodeRequest, observations: Array) -> Array | None:
         """Play one episode. Returns the first observations of the next, or None if it was given up."""
-        round_ = Round(order.player, self._inner, max_steps=self._max_steps)
-        round_.join(observations, order.seed)
-        while self.goes_on():
+        round_ = Round(request.controller, self._inner, max_steps=self._max_steps)
+        round_.join(observations, request.seed)
+        while self.should_continue():
             try:
                 step = round_.step()
                 for episode in round_.episodes:
-                    self.played.append((self.orders.popleft().evaluation, episode))
-                    return self._inner.reset(order.seed) if episode.cut else step.observations.copy()
+                    self.finished.append((self.requests.popleft().evaluation, episode))
+                    return self._inner.reset(request.seed) if episode.cut else step.observations.copy()
             except Exception as error:
                 self.error = error
                 return None

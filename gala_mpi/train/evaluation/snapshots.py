@@ -21,7 +21,7 @@ from gala_mpi.gossip.moments import NONE
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Tensors
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.user_code import PROGRESS, SimulatorError
+from gala_mpi.user_code import SimulatorError, note_progress
 
 
 def make_policy(config: TrainConfig, tensors: Tensors, simulators: Simulators) -> Policy:
@@ -94,7 +94,7 @@ class SnapshotEvaluator(Monitor):
 
     def around_call(self, steps: int) -> AbstractContextManager[None]:
         """Give a sign of life, and let the caller stop the evaluation."""
-        PROGRESS.calls += 1
+        note_progress()
         self._before_step()
         return nullcontext()
 

@@ -14,10 +14,14 @@ import numpy.typing as npt
 from gala_mpi.envs.environments import Episode
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.runs.checkpoint import Checkpoint
+from gala_mpi.runs.trend import Sample
+from gala_mpi.settings import TrainConfig
 from gala_mpi.train.callbacks.base import Callback
 from gala_mpi.train.callbacks.state import TrainingState
-from gala_mpi.train.control.stopping import Stopping
-from gala_mpi.train.rank import Rank
+from gala_mpi.train.checkpoints.checkpointer import Checkpointer
+from gala_mpi.train.control.stopping import StopRule
+from gala_mpi.train.coordination.handover import StateLock
+from gala_mpi.train.rank import StartingPoint
 
 STAGES = 10
 # A larger snapshot is not kept in memory. Such a run has only the best of its ordinary checkpoints.
@@ -27,26 +31,44 @@ LARGEST_BYTES = 2**23
 class Stages(Callback):
     """Divides the rest of the budget, or the time limit if that ends sooner, into STAGES equal parts.
 
+    Args:
+        config: The run's settings.
+        start: The counters from which this segment starts.
+        simulators: The number of this rank's simulators, each agent counting as one.
+        stop_rule: Knows how much of the budget is spent.
+        checkpointer: Takes the snapshots, and keeps the best.
+        lock: Is held for a snapshot.
+
     Attributes:
-        snapshots: On rank 0, by the stage at whose start they were taken.
         earlier_best: The return of the best checkpoint from before a resume, or minus infinity.
     """
 
-    def __init__(self, rank: Rank, stopping: Stopping) -> None:
-        self._rank = rank
-        self._stopping = stopping
-        self._first_progress = stopping.progress()
+    def __init__(
+        self,
+        config: TrainConfig,
+        start: StartingPoint,
+        *,
+        simulators: int,
+        stop_rule: StopRule,
+        checkpointer: Checkpointer,
+        lock: StateLock,
+    ) -> None:
+        self._start = start
+        self._simulators = simulators
+        self._stop_rule = stop_rule
+        self._checkpointer = checkpointer
+        self._lock = lock
+        self._first_fraction = stop_rule.spent_fraction()
         self._stage = 0
-        environment = rank.config.environment
-        self._first_simulator = rank.setup.comm.rank * environment.simulators
-        self._sums = np.zeros((STAGES, len(kind_of(environment).training_conditions()), 3))
-        self._first_steps = rank.position.agent_steps
+        self._first_simulator = checkpointer.identity.rank * config.environment.simulators
+        self._sums = np.zeros((STAGES, len(kind_of(config.environment).training_conditions()), 3))
         # The steps of each simulator before each stage.
         self._starts = np.zeros(STAGES)
         self._shortest: Episode | None = None
         self._longest: Episode | None = None
-        self.snapshots: dict[int, Checkpoint] = {}
-        self.earlier_best = rank.checkpointer.best_return
+        # Rank 0's policies, by the stage at whose start they were taken.
+        self._snapshots: dict[int, Checkpoint] = {}
+        self.earlier_best = checkpointer.best_return
 
     @property
     def sums(self) -> npt.NDArray[np.float64]:
@@ -78,18 +100,28 @@ class Stages(Callback):
 
     def on_update(self, state: TrainingState) -> None:
         """Begin another stage, if one is due."""
-        of_steps = (self._stopping.progress() - self._first_progress) / max(1 - self._first_progress, 1e-12)
-        of_time = (state.time_s - self._rank.origin.time_s) / (state.config.run.time_limit_s or math.inf)
+        of_steps = (self._stop_rule.spent_fraction() - self._first_fraction) / max(1 - self._first_fraction, 1e-12)
+        of_time = (state.time_s - self._start.time_s) / (state.config.run.time_limit_s or math.inf)
         stage = int(STAGES * max(of_steps, of_time))
         if self._stage < stage < STAGES:
             self._stage = stage
-            self._starts[stage] = (state.agent_steps - self._first_steps) / self._rank.simulators.count
+            self._starts[stage] = (state.agent_steps - self._start.agent_steps) / self._simulators
             self._remember_policy(state)
+
+    def keep_policy(self, best: Sample) -> int | None:
+        """Offer the policy of a stage as the best checkpoint. Returns the run's steps at that time, if it is known."""
+        # A long update of rank 0 may have spanned the start of that stage.
+        earlier = [stage for stage in self._snapshots if stage <= best.index]
+        if not earlier:
+            return None
+        snapshot = self._snapshots[max(earlier)]
+        self._checkpointer.keep_if_best(snapshot, best.mean)
+        return snapshot.facts.total_steps
 
     def _remember_policy(self, state: TrainingState) -> None:
         if state.rank or state.config.run.eval_every is not None:
             return
-        with self._rank.handover.locked():
-            snapshot = self._rank.checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
+        with self._lock.held():
+            snapshot = self._checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
         if sum(tensor.nbytes for tensor in snapshot.tensors.values()) <= LARGEST_BYTES:
-            self.snapshots[self._stage] = snapshot
+            self._snapshots[self._stage] = snapshot

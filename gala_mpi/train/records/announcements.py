@@ -15,9 +15,10 @@ from gala_mpi.runs.run_folder import (
 )
 from gala_mpi.settings import TrainConfig
 from gala_mpi.stopwatch import profile_table
-from gala_mpi.train.rank import Rank
+from gala_mpi.train.records.monitor import per_second, returns_line
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.train.trainer import Trainer
 from gala_mpi.units import count_of, legible
 from gala_mpi.user_code import provided
 
@@ -25,17 +26,18 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 
-def opening(rank: Rank, changes: Sequence[str]) -> str:
+def opening(trainer: Trainer, changes: Sequence[str]) -> str:
     """What is trained and how, and the `changes` since the run that is resumed."""
-    banner = _banner(rank.config, rank.setup.comm, rank.setup.info, rank.parts.exchange.topology)
-    warning = budget_warning(rank.config, rank.setup.comm.size, rank.simulators.agents)
-    lines = [banner, *rank.origin.lines, *rank.chosen, f"gradients by {rank.parts.algorithm.engine}"]
+    banner = _banner(trainer.config, trainer.comm, trainer.info, trainer.peers.exchange.topology)
+    warning = budget_warning(trainer.config, trainer.comm.size, trainer.simulators.agents)
+    lines = [banner, *trainer.description, f"gradients by {trainer.algorithm.engine}"]
     if warning:
         lines.append(f"warning: {warning}")
     return "\n".join([*lines, *changes])
 
 
 def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: Topology | None) -> str:
+    # Importing it starts MPI.
     from gala_mpi.mpi.window import library_version
 
     exchange = config.exchange.exchange
@@ -57,21 +59,24 @@ def _graph(config: TrainConfig, topology: Topology) -> str:
     return f"topology {called(config.exchange.topology, topology)}"
 
 
-def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[float], verdict: Sequence[str]) -> str:
+def closing(
+    trainer: Trainer, result: TrainResult, nodes: int, energy_j: Sequence[float], verdict: Sequence[str]
+) -> str:
     """How the run has ended, with the lines of its `verdict`, what it took, and how to continue it."""
-    # Not at the top: that import starts MPI.
-    from gala_mpi.train.records.monitor import per_second, returns_line
-
-    config, new_steps, lines = rank.config, result.total_steps - rank.origin.total_steps, []
+    config = trainer.config
+    run_table = trainer.peers.run_table
+    new_steps = result.total_steps - trainer.position.start.total_steps
+    lines = []
     if config.run.profile:
-        lines += [profile_table(rank.parts.stopwatch.seconds, rank.position.update)]
+        lines += [profile_table(trainer.stopwatch.seconds, trainer.position.update)]
     if scores := result.evaluations:
         best = max(scores, key=lambda score: score.mean_return)
-        scope = f", of rank {rank.setup.comm.rank}" * (config.exchange.exchange == "none")
-        scope += ", since the resume" * bool(rank.setup.info.segment)
+        scope = f", of rank {trainer.comm.rank}" if config.exchange.exchange == "none" else ""
+        if trainer.info.segment:
+            scope += ", since the resume"
         mean = legible(best.mean_return, 2, commas=False)
         lines += [f"best evaluation: mean return {mean} at {count_of(best.total_steps, 'step')}{scope}"]
-    spent = result.total_steps >= config.run.total_steps and not rank.parts.run_table.interrupted
+    spent = result.total_steps >= config.run.total_steps and not run_table.interrupted
     in_time = config.run.time_limit_s is None or spent
     ended = "finished" if in_time else "time limit reached"
     if result.unwritten:
@@ -79,14 +84,14 @@ def closing(rank: Rank, result: TrainResult, nodes: int, energy_j: Sequence[floa
     if result.stopped:
         how = "finished early" if result.exit_code == EXIT_OK else "stopped"
         ended = f"{how} ({result.stopped}{', see above' if result.failed else ''})"
-    steps = count_of(result.total_steps, "step") + (f", {new_steps:,} of them" if rank.setup.info.segment else "")
+    steps = count_of(result.total_steps, "step") + (f", {new_steps:,} of them" if trainer.info.segment else "")
     summary = (
         f"{ended}: {steps} in {result.seconds:,.1f} s ({per_second(new_steps / max(result.seconds, 1e-9))}), "
-        f"{returns_line(rank.parts.run_table.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
+        f"{returns_line(run_table.overview())}, {cost(config, new_steps, nodes * result.seconds, energy_j)}"
     )
-    onward = "" if rank.setup.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
-    if rank.parts.run_table.interrupted:
-        lines += rank.parts.algorithm.interruption_lines()
+    onward = "" if trainer.lease.lost or not result.folder.is_dir() else _onward(result, new_steps, spent)
+    if run_table.interrupted:
+        lines += trainer.algorithm.interruption_lines()
     return "\n".join([*lines, *verdict, *result.faults, summary, f"metrics in {result.folder}{onward}"])
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+import psutil
 import torch
 
 from gala_mpi.files import first_line
@@ -22,7 +22,6 @@ from gala_mpi.runs.schema import text
 from gala_mpi.train.records.journal import Journal
 
 POWERCAP = Path("/sys/class/powercap")
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 # A driver that does not answer holds up the end of a run no longer.
 LAST_LOOK_S = 2.0
 log = logging.getLogger(__name__)
@@ -115,16 +114,14 @@ def uuid_of(device: torch.device) -> str | None:
     return f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else None
 
 
-def memory(own: Path = Path("/proc/self/statm"), host: Path = Path("/proc/meminfo")) -> dict[str, int]:
-    """The columns of `memory`."""
-    _, resident, shared, *_ = map(int, own.read_text().split())
-    lines = (line.split() for line in host.read_text().splitlines())
-    known = {name: int(value) * 1024 for name, value, *_ in lines}
+def sample_memory() -> dict[str, int]:
+    """Return the columns of the table `memory`."""
+    own = psutil.Process().memory_info()
     return {
-        "resident_bytes": resident * PAGE_BYTES,
-        "shared_bytes": shared * PAGE_BYTES,
-        "host_free_bytes": known["MemAvailable:"],
-        "host_swap_bytes": known["SwapTotal:"] - known["SwapFree:"],
+        "resident_bytes": own.rss,
+        "shared_bytes": own.shared,
+        "host_free_bytes": psutil.virtual_memory().available,
+        "host_swap_bytes": psutil.swap_memory().used,
     }
 
 
@@ -147,12 +144,12 @@ class Gauges:
             while not self._ending.wait(self._look(devices)):
                 pass
             self._look(devices)
-        except (OSError, ValueError, KeyError) as error:
+        except (OSError, ValueError, KeyError, psutil.Error) as error:
             log.warning("resource monitoring is disabled: %s", first_line(error))
 
     def _look(self, devices: Sequence[Device]) -> float:
         """Add a row for each thing to be looked at; seconds until the next time."""
-        self._journal.add("memory", **memory())
+        self._journal.add("memory", **sample_memory())
         of_gpus: list[float] = []
         of_processors: list[float] = []
         for device in devices:

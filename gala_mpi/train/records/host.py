@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 
 import gala_mpi
@@ -58,7 +59,7 @@ def memory_limit(own: Path, cgroups: Path) -> int:
 
     `own` has the groups of the process, `cgroups` their limits.
     """
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    limits = [psutil.virtual_memory().total]
     for line in _lines(own):
         _, kinds, path = line.split(":", 2)
         # Of the second version of groups, or of the first.

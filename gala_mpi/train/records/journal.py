@@ -7,7 +7,6 @@ warnings here; `output.event` says which are more than that.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,37 +19,35 @@ from gala_mpi.warning_log import Entry
 
 
 class Journal:
-    """Rows for a rank's file.
+    """Rows that wait for a rank's metrics file.
 
     Args:
-        recorder: The file.
-        rank: The rank that writes it.
-        zero_s: The instant of the monotonic clock at which training time is zero.
-        update: The update from which the rank resumes.
+        rank: The rank that writes the file.
+        clock: Returns the seconds of training.
         redact: Removes private values from the texts of events.
         store_late: Stores all warnings that came too late for the file. It may raise OSError.
     """
 
     def __init__(
         self,
-        recorder: Recorder,
         rank: int,
-        zero_s: float,
-        update: int = 0,
+        clock: Callable[[], float],
         *,
         redact: Redactor | None = None,
         store_late: Callable[[list[str]], None] = lambda texts: None,
     ) -> None:
-        self._recorder, self._rank, self._zero_s, self._update = recorder, rank, zero_s, update
+        self._rank = rank
+        self._clock = clock
         self._redact = redact or Redactor()
         self._store_late = store_late
+        self._update = 0
         self._waiting: deque[tuple[str, dict[str, Any]]] = deque()
         self._late: list[str] = []
         self._closed = False
 
     def add(self, table: str, **row: Any) -> None:
-        """Add a row of now to a table."""
-        self._waiting.append((table, {"time_s": time.monotonic() - self._zero_s, "update": self._update, **row}))
+        """Add a row with the present time and update to a table."""
+        self._waiting.append((table, {"time_s": self._clock(), "update": self._update, **row}))
 
     def log(self, kind: str, what: str, ranks: Sequence[int] | None = None) -> None:
         """Add an event, one of `schema.EVENTS`, to be found with each of `ranks`; None: with this one."""
@@ -70,14 +67,14 @@ class Journal:
             with contextlib.suppress(OSError):
                 self._store_late(self._late)
 
-    def write(self, update: int) -> None:
-        """Give the recorder all rows; what comes from now on is after `update`. By the loop alone."""
+    def write(self, file: Recorder, update: int) -> None:
+        """Move all rows to the file, and give later ones this `update`. The caller holds the state lock."""
         while self._waiting:
             table, row = self._waiting.popleft()
-            self._recorder.append(table, **row)
+            file.append(table, **row)
         self._update = update
 
-    def close(self) -> None:
-        """Give the recorder its last rows."""
+    def close(self, file: Recorder) -> None:
+        """Move the last rows to the file."""
         self._closed = True
-        self.write(self._update)
+        self.write(file, self._update)

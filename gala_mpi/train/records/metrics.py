@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import platform
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from importlib.metadata import version
@@ -13,11 +12,8 @@ from typing import TYPE_CHECKING, Any, SupportsFloat
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi import __version__, _native
-from gala_mpi.errors import ConfigError
-from gala_mpi.runs.private_values import concealed
+from gala_mpi import _native
 from gala_mpi.runs.recorder import Recorder
-from gala_mpi.runs.run_folder import RunInfo, rank_file
 from gala_mpi.runs.schema import LEARNED, stored_name
 from gala_mpi.settings import TrainConfig
 from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT, Stopwatch
@@ -40,39 +36,6 @@ def package_versions() -> Mapping[str, str]:
     return {name: version(name) for name in PACKAGES}
 
 
-def open_recorder(config: TrainConfig, info: RunInfo, about: Mapping[str, Any]) -> Recorder:
-    """The recorder of a new file of `about["rank"]`, with `about` among its attributes.
-
-    Raises ConfigError if the file cannot be made.
-    """
-    # Importing it starts MPI, which `Metrics` does without.
-    from gala_mpi.mpi.window import library_version
-
-    attributes = {
-        **about,
-        "run_id": info.run_id,
-        "segment": info.segment,
-        "started": info.started,
-        "node": platform.node(),
-        "env_id": config.environment.env,
-        "config": concealed(config.as_dict(), info.key),
-        "mpi_library": library_version(),
-        "versions": {
-            "gala-mpi": __version__,
-            "python": platform.python_version(),
-            **package_versions(),
-        },
-    }
-    try:
-        path = rank_file(info.folder, about["rank"], info.segment)
-        if info.segment:
-            path.parent.mkdir(exist_ok=True)
-        return Recorder(path, attributes, config.record, config.run.seed, about["rank"] / about["size"])
-    except OSError as error:
-        allowed = f"a folder that {platform.node()} can write ({error})"
-        raise ConfigError("out", str(info.folder), allowed) from error
-
-
 def _number(name: str, value: Any) -> float:
     """A Python or NumPy number, or an array or tensor of one element, as a float."""
     with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
@@ -83,31 +46,48 @@ def _number(name: str, value: Any) -> float:
 
 
 class Metrics:
-    """Gives a recorder its rows. Sketches are drawn at the instants after `begin_s` seconds of training."""
+    """Makes the rows of a rank's metrics file.
+
+    Args:
+        file: The file.
+        config: The run's settings.
+        flat: The parameters and the gradient, which are sketched.
+        exchange: Has the counters of the tables `updates` and `neighbours`.
+        stopwatch: Has the times of the table `profile`.
+        begin_s: The training time from which sketches are drawn.
+        review: Gets the metrics of every --record-every updates, to warn if learning has stalled.
+
+    Attributes:
+        levels: The columns of the last row of `updates` that are no sums.
+    """
 
     def __init__(
         self,
-        recorder: Recorder,
+        file: Recorder,
         config: TrainConfig,
+        *,
         flat: FlatParameters,
         exchange: Exchange,
         stopwatch: Stopwatch,
-        begin_s: float,
-        review: Callable[[int, Mapping[str, float]], None] | None,
+        begin_s: float = 0.0,
+        review: Callable[[int, Mapping[str, float]], None] | None = None,
     ) -> None:
+        self.file = file
+        self._flat = flat
+        self._exchange = exchange
+        self._stopwatch = stopwatch
         self._review = review
-        self._recorder, self._flat, self._exchange, self._stopwatch = recorder, flat, exchange, stopwatch
-        self._record, self._seed = config.record, config.run.seed
+        self._record = config.record
+        self._seed = config.run.seed
         first = math.ceil(begin_s / self._record.sketch_every_s)
         self._next_instants = {"sketches": first, "gradient_sketches": first}
         self.levels: dict[str, float] = {}
-        """Of the last row of `updates` what is no sum."""
         self._latest: dict[str, float] = {}
         self._episodes = 0
 
     def note_episodes(self, time_s: float, update: int, agent_steps: int, episodes: list[Episode]) -> None:
         """A row for each finished episode, and one for each of its info values."""
-        add = self._recorder.append_in_order
+        add = self.file.append_in_order
         for one in episodes:
             add("episodes", time_s, update, agent_steps, one.env_index, one.episode_return, one.length)
             for name, value in one.values.items():
@@ -116,14 +96,12 @@ class Metrics:
 
     def note_progress(self, time_s: float, update: int, agent_steps: int, total_steps: int, share: float) -> None:
         """A row of `progress`."""
-        self._recorder.append_in_order("progress", time_s, update, agent_steps, total_steps, share)
+        self.file.append_in_order("progress", time_s, update, agent_steps, total_steps, share)
 
     def note_scalar(self, time_s: float, update: int, agent_steps: int, name: str, value: float) -> None:
         """A row of `scalars`. Raises ValueError for a name that cannot be stored, TypeError for what is no number."""
         stored, number = stored_name(name), _number(name, value)
-        self._recorder.append(
-            "scalars", time_s=time_s, update=update, agent_steps=agent_steps, name=stored, value=number
-        )
+        self.file.append("scalars", time_s=time_s, update=update, agent_steps=agent_steps, name=stored, value=number)
         self._latest[f"scalars/{name}"] = number
 
     def note_evaluation(
@@ -142,10 +120,10 @@ class Metrics:
             "std_return": float(np.std(returns)),
             "mean_length": float(np.mean(lengths)),
         }
-        self._recorder.append("evaluations", **when, episodes=len(returns), **found)
+        self.file.append("evaluations", **when, episodes=len(returns), **found)
         self._latest |= {f"evaluations/{name}": value for name, value in found.items()}
         for name, value in (values or {}).items():
-            self._recorder.append("evaluation_info", **when, name=stored_name(name), value=value)
+            self.file.append("evaluation_info", **when, name=stored_name(name), value=value)
             self._latest[f"evaluation_info/{name}"] = value
 
     def take_latest(self) -> dict[str, float]:
@@ -167,7 +145,7 @@ class Metrics:
             self.note_scalar(time_s, update, agent_steps, name, value)
         exchanged = vars(self._exchange.counters)
         self.levels = learned | {name: exchanged[name] for name in LEVELS}
-        self._recorder.append(
+        self.file.append(
             "updates",
             **when,
             agent_steps=agent_steps,
@@ -176,9 +154,9 @@ class Metrics:
             **learned,
             **exchanged,
         )
-        self._recorder.append_in_order("profile", time_s, update, *map(self._stopwatch.seconds.__getitem__, PARTS))
+        self.file.append_in_order("profile", time_s, update, *map(self._stopwatch.seconds.__getitem__, PARTS))
         for n in self._exchange.heard:
-            self._recorder.append(
+            self.file.append(
                 "neighbours",
                 **when,
                 rank=n.rank,
@@ -209,4 +187,4 @@ class Metrics:
             squared = _native.sketch(values(), sketch, self._seed)
             # A sketch of non-finite parameters would hide the distances of all ranks.
             if math.isfinite(squared) or table != "sketches":
-                self._recorder.append(table, time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)
+                self.file.append(table, time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)

@@ -22,15 +22,14 @@ from gala_mpi.diagnostics import status
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
-from gala_mpi.train import trainer
 from gala_mpi.train.callbacks import builtin, state
-from gala_mpi.train.control import heartbeat
+from gala_mpi.train.control import heartbeat, stopping
 from gala_mpi.train.records.monitor import per_second
 from gala_mpi.units import duration
 
 WORLD = MPI.COMM_WORLD
 # Every update counts as long.
-trainer.LONG_UPDATE_S = heartbeat.LONG_UPDATE_S = 0.0
+stopping.LONG_UPDATE_S = heartbeat.LONG_UPDATE_S = 0.0
 train = partial(gala_mpi.train, verbose=False, budget="per-rank", checkpoint_every_s=1e6)
 ledger = []
 
@@ -64,8 +63,8 @@ class StopAfter(gala_mpi.Callback):
     def on_start(self, state):
         # A start first tries whether its simulators disturb each other. Those steps are not of training.
         del ledger[self.paid_before :]
-        tally = state._rank.parts.algorithm._context.controls.tally
-        count = tally.count
+        position = state._position
+        count = position.count
 
         def counting(steps, episodes):
             count(steps, episodes)
@@ -73,7 +72,7 @@ class StopAfter(gala_mpi.Callback):
             if steps and self.left == 0:
                 signal.raise_signal(signal.SIGTERM)
 
-        tally.count = counting
+        position.count = counting
 
 
 def newest(run):
@@ -247,7 +246,7 @@ def forecast():
                 state.stop()
 
     # Each step of the two simulators takes a second of training time.
-    state.TrainingState.time_s = property(lambda self: self._rank.position.paid_steps / 2)
+    state.TrainingState.time_s = property(lambda self: self._position.paid_steps / 2)
     train(Tank, out="forecast", simulators=2, total_steps=72_000 * WORLD.size, callbacks=[Clock()], verbose=True)
     lines = [line for line in said if line.startswith("forecast:")]
     assert WORLD.rank or (len(lines) == 1 and f"{2 * WORLD.size} steps/s" in lines[0] and "hours" in lines[0]), said
@@ -264,11 +263,10 @@ def check_forecast(step_s, start_up_s, groups):
     said, ranks, simulators, resumed_at = [], 32, 8, 1000
     some, builtin.output = SimpleNamespace, SimpleNamespace(say=said.append)
     origin = some(agent_steps=resumed_at, under_way=0, total_steps=ranks * resumed_at)
-    position, true_speed = some(paid_steps=resumed_at), ranks * simulators / step_s
+    position, true_speed = some(paid_steps=resumed_at, start=origin), ranks * simulators / step_s
     config = some(run=some(total_steps=origin.total_steps + 7200 * true_speed), learner=some(rollout_steps=5))
     state = some(rank=0, size=ranks, time_s=50, config=config)
-    rank = some(origin=origin, position=position, simulators=some(count=simulators), parts=some(run_table=None))
-    forecast = builtin.Forecast(rank)
+    forecast = builtin.Forecast(position, simulators)
     forecast.on_start(state)
     state.time_s += start_up_s
     forecast.on_poll(state)

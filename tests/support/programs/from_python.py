@@ -32,7 +32,7 @@ from gala_mpi.cli import train as command
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read
-from gala_mpi.settings import LearnerConfig, RunConfig, TrainConfig
+from gala_mpi.settings import RunConfig, TrainConfig
 from gala_mpi.train.control import heartbeat
 from gala_mpi.train.signals import StopRequest
 
@@ -166,7 +166,7 @@ def refusals():
         ({"env_kwargs": {"grid": np.zeros(2)}}, "bind it in the factory"),
         ({"callbacks": [print]}, "gala_mpi.Callback"),
         ({"comm": MPI.COMM_NULL}, "intracommunicator"),
-        ({"config": TrainConfig(learner=LearnerConfig(algorithm="dqn"))}, "algorithm must be"),
+        ({"algorithm": "dqn"}, "--algorithm: invalid value"),
         ({"config": TrainConfig(run=RunConfig(preset="pendulum"))}, "load_preset"),
         ({"init_from": "nowhere"}, "--init-from"),
     ]:

@@ -20,10 +20,10 @@ from mpi4py import MPI
 from gala_mpi import Callback
 from gala_mpi.cli import main as cli
 from gala_mpi.cli import train as command
-from gala_mpi.learning.algorithms.a2c import learner
+from gala_mpi.learning.algorithms.a2c.learner import A2C
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]
-update = learner.A2CLearner.update
+update = A2C.learn
 rank, _, when = os.environ.get("NAN_AT", "-1:0").partition(":")
 calls, shares = [], set()
 
@@ -42,12 +42,12 @@ class Paced(Callback):
 def breaking(self, *args, **kwargs):
     losses = update(self, *args, **kwargs)
     calls.append(1)
-    shares.add(round(self.controls.share(), 2))
+    shares.add(round(self.context.peers.share(), 2))
     if rank in ("all", str(MPI.COMM_WORLD.rank)) and len(calls) == int(when):
         self.flat.data[3] = math.nan
     return losses
 
 
-learner.A2CLearner.update = breaking
+A2C.learn = breaking
 command.run = partial(command.run, callbacks=[Paced()])
 sys.exit(cli.train(args))
