@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import check_same_spaces, spaces_of
 from gala_mpi.envs.making import MakeEnv, make_simulators
@@ -35,7 +36,7 @@ def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
     stream = run.run.seed, 0
     kind = kind_of(config)
     conditions = kind.conditions()
-    if len(conditions) == 1 or kind.knows_spaces:
+    if len(conditions) == 1 or kind.traits.declares_conditions:
         return
     single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1))
     expected = None
@@ -53,7 +54,7 @@ def condition_lines(config: EnvironmentConfig, ranks: int) -> list[str]:
     """What the start of a run on so many learning ranks says of its conditions."""
     kind = kind_of(config)
     unseen = [one.name for one in kind.conditions() if one.unseen]
-    trained = kind.training_conditions()
+    trained = training_conditions(kind)
     if len(trained) == 1 and not unseen and not config.condition:
         return []
     indices = range(ranks * config.simulators)

@@ -1,16 +1,16 @@
-"""Simulators: one interface over any vector environment, right at the edges of episodes.
+"""The simulators of a rank: one interface over its vector environments, right at the edges of episodes.
 
-What differs between environments is settled here, once: the autoreset mode, lost lives, clipped rewards, and the
-statistics of whole episodes. The learner sees rows that are valid or not, terminated or truncated.
+Lost lives, clipped rewards, broken steps and the statistics of whole episodes are settled here, once. The learner sees
+rows that are valid or not, terminated or truncated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
-from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector import VectorEnv
 
 from gala_mpi.envs import simulator_state
 from gala_mpi.envs.background import Background
@@ -18,8 +18,9 @@ from gala_mpi.envs.checks.first_steps import FirstStepChecks
 from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.lives import Lives
 from gala_mpi.envs.named_spaces import named
+from gala_mpi.envs.own_vector import OwnVectorEnv
 from gala_mpi.envs.restarts import Restart, Restarts, advised
-from gala_mpi.envs.rows import Info, RowVectorEnv, Stepped
+from gala_mpi.envs.rows import Info, LearningRules, RowVectorEnv, Stepped
 from gala_mpi.envs.seeding import keeping_globals, save_globals, seed_globals
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, arranged, part_names
 from gala_mpi.envs.steps import Bools, Episode, Step, Totals
@@ -28,76 +29,36 @@ from gala_mpi.envs.transitions import Transcriber
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER, Chain
 from gala_mpi.user_code import SimulatorError, note_progress
 
-__all__ = ["Episode", "Simulators", "Step"]
+__all__ = ["Episode", "RankSimulators", "Simulators", "Step"]
 
 
-class _EarlyReset(NamedTuple):
-    """A reset that was made before it was asked for: its seed, what each group gave, and the generators after it."""
-
-    seed: int
-    begun: list[tuple[Array, Info]]
-    restore_generators: Callable[[], None]
-
-
-class Simulators:
-    """N simulators. Each vector environment is a group of them, which steps by itself.
-
-    All groups have the same size and spaces, else SpaceError is raised, as it is for spaces that cannot be served.
-    `Lives` explains `episodic_life` and `fire_after_life`.
+class SimulatorsProtocol(Protocol):
+    """N rows of simulators, as they are or behind a `Layer`. Each vector environment is a group, which steps by itself.
 
     Attributes:
+        groups: The vector environments, which all have the same size and spaces.
         count: The number of rows, N. A simulator has one for each of its `agents`.
+        agents: The rows of one simulator.
         observations: What a row shows.
         actions: What a row takes.
         chain: Facts about the wrappers.
-        first: The observations of the last reset.
         checks: The warnings of the first steps.
         supervisor: Calls, restarts and closes the vector environments.
-        isolated: Whether each was given a process of its own, because they share state within one.
-        transcriber: Makes raw transitions, if the caller sets one before the first reset.
+        isolated: Whether each simulator has a process of its own, because they share state within one.
+        transcriber: Makes raw transitions, if the caller sets one before the first reset. It is set on the outermost
+            layer alone, so that transitions have what the policy sees and chooses.
     """
 
-    def __init__(
-        self,
-        *groups: VectorEnv[Any, Any, Any],
-        clip_rewards: bool = False,
-        episodic_life: bool = False,
-        fire_after_life: bool = False,
-        scale_actions: bool = False,
-        supervisor: Supervisor | None = None,
-    ) -> None:
-        one = groups[0]
-        self.groups = groups
-        self.count = len(groups) * one.num_envs
-        self.agents = one.agents if isinstance(one, RowVectorEnv) else 1
-        self.observations = Observations.of(one.single_observation_space)
-        self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
-        self.chain = _common_chain(groups)
-        self.arrange(part_names(self.observations.space))
-        self.observations, self.actions = named(self.observations, self.actions, self.chain.signals)
-        self.first: Array | None = None
-        self.checks = FirstStepChecks(len(groups), self.agents)
-        self.transcriber: Transcriber | None = None
-        self.supervisor = supervisor or Supervisor()
-        self.isolated = False
-        self._early_reset: _EarlyReset | None = None
-        self._lives = Lives(self.count, episodic=episodic_life, fires=fire_after_life)
-        self._totals = Totals(self.count, self.agents)
-        self._clip_rewards = clip_rewards
-        self._resets_next_step = _resets_next_step(one)
-        # Rows whose next action is not taken: the simulator only resets, or the agent is absent.
-        self._resetting = np.zeros(self.count, np.bool_)
-        self._resting: Bools | None = None
-        # Whether each action counts as it is, and the vector says which episodes end: a step is then a few additions.
-        special = clip_rewards or episodic_life or self._resets_next_step or self.agents > 1
-        self._simple = isinstance(one, RowVectorEnv) and not special
-        self._all = np.ones(one.num_envs, np.bool_)
-        self._ones = np.ones(one.num_envs, np.int64)
-        # The number of each row's simulator.
-        self._numbers = np.arange(self.count) // self.agents
-        slices = [self.rows(group) for group in range(len(groups))]
-        self._firsts = [rows.start // self.agents for rows in slices]
-        self._views = [(self._numbers[rows], self._totals.returns[rows], self._totals.lengths[rows]) for rows in slices]
+    groups: tuple[RowVectorEnv, ...]
+    count: int
+    agents: int
+    observations: Observations
+    actions: Actions
+    chain: Chain
+    checks: FirstStepChecks
+    supervisor: Supervisor
+    isolated: bool
+    transcriber: Transcriber | None
 
     @property
     def restarts(self) -> Restarts:
@@ -110,9 +71,130 @@ class Simulators:
         return self.supervisor.background
 
     @property
+    def first(self) -> Array | None:
+        """The environment's own observations of the last reset."""
+
+    @property
     def present(self) -> Bools | None:
         """Which rows (N,) have an agent now; None stands for all."""
-        return ~self._resetting if self.agents > 1 else None
+
+    @property
+    def oldest_episode(self) -> int:
+        """The steps of the longest episode under way."""
+
+    @property
+    def under_way(self) -> list[Episode]:
+        """The unfinished episodes, one of each simulator, as they stand."""
+
+    def rows(self, group: int) -> slice:
+        """Return the rows of a group, of all N."""
+        count = self.count // len(self.groups)
+        return slice(group * count, (group + 1) * count)
+
+    def take_restarts(self) -> list[Restart]:
+        """Return the restarts since the last call."""
+        events, self.restarts.events = self.restarts.events, []
+        return events
+
+    def reset(self, seed: int) -> Array:
+        """Seed the global generators, start an episode in every simulator, and return the observations (N, ...)."""
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """Take the rows `actions` (n, k) of a policy in the simulators of a group. The Step has only their rows."""
+
+    def take(self, taken: Array, group: int = 0) -> Step:
+        """Step a group with actions (n, ...) in the environment's own units, which reach it unchanged."""
+
+    def rest(self, resting: Bools) -> None:
+        """Pause the marked simulators, in an evaluation of one group. Their rows mean nothing."""
+
+    def state(self) -> dict[str, Array] | None:
+        """Return all that the next step depends on, by names, or None if the simulators cannot be saved."""
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """Take over what `state` gave, after a reset. Raises ValueError if it is that of other simulators."""
+
+    def close(self) -> None:
+        """Free the simulators, and end the programs that they have started."""
+
+
+class _EarlyReset(NamedTuple):
+    """A reset that was made before it was asked for: its seed, what each group gave, and the generators after it."""
+
+    seed: int
+    begun: list[tuple[Array, Info]]
+    restore_generators: Callable[[], None]
+
+
+class RankSimulators(SimulatorsProtocol):
+    """The `Simulators` that step the vector environments themselves.
+
+    Args:
+        vectors: The groups. One that is not a RowVectorEnv is adapted by OwnVectorEnv.
+        rules: How the learner sees rewards and lives, if not as the first vector says.
+        scale_actions: Whether a policy's actions from -1 to 1 span the bounds of the action space.
+        supervisor: Calls the vectors. The default one rebuilds no simulator.
+
+    Raises:
+        SpaceError: The groups differ in size or spaces, or their spaces cannot be served.
+    """
+
+    def __init__(
+        self,
+        *vectors: VectorEnv[Any, Any, Any],
+        rules: LearningRules | None = None,
+        scale_actions: bool = False,
+        supervisor: Supervisor | None = None,
+        # BEGIN OLD NAMES
+        **old: bool,
+        # END OLD NAMES
+    ) -> None:
+        # BEGIN OLD NAMES
+        rules = LearningRules(**old) if old else rules
+        # END OLD NAMES
+        self.groups = tuple(one if isinstance(one, RowVectorEnv) else OwnVectorEnv(one) for one in vectors)
+        one = self.groups[0]
+        for vector in self.groups:
+            vector.rules = rules or one.rules
+        self.count = len(vectors) * one.num_envs
+        self.agents = one.agents
+        self.observations = Observations.of(one.single_observation_space)
+        self.actions = Actions.of(one.single_action_space, scaled=scale_actions)
+        self.chain = _common_chain(self.groups)
+        self.arrange(part_names(self.observations.space))
+        self.observations, self.actions = named(self.observations, self.actions, self.chain.signals)
+        self.checks = FirstStepChecks(len(vectors), self.agents)
+        self.transcriber = None
+        self.supervisor = supervisor or Supervisor()
+        self.isolated = False
+        self._first: Array | None = None
+        self._early_reset: _EarlyReset | None = None
+        self._lives = Lives(self.count, episodic=one.rules.episodic_life, fires=one.rules.fire_after_life)
+        self._totals = Totals(self.count, self.agents)
+        self._clip_rewards = one.rules.clip_rewards
+        # The rows whose agent is absent, so that their next action is not taken.
+        self._absent = np.zeros(self.count, np.bool_)
+        self._resting: Bools | None = None
+        self._all = np.ones(one.num_envs, np.bool_)
+        self._ones = np.ones(one.num_envs, np.int64)
+        # The number of each row's simulator.
+        self._numbers = np.arange(self.count) // self.agents
+        self._rows = [self.rows(group) for group in range(len(vectors))]
+        self._firsts = [rows.start // self.agents for rows in self._rows]
+        self._views = [
+            (self._numbers[rows], self._totals.returns[rows], self._totals.lengths[rows]) for rows in self._rows
+        ]
+        self._stand_ins: list[Array] = []
+
+    @property
+    def first(self) -> Array | None:
+        """The observations of the last reset."""
+        return self._first
+
+    @property
+    def present(self) -> Bools | None:
+        """Which rows (N,) have an agent now; None stands for all."""
+        return ~self._absent if self.agents > 1 else None
 
     @property
     def oldest_episode(self) -> int:
@@ -122,15 +204,8 @@ class Simulators:
     @property
     def under_way(self) -> list[Episode]:
         """The unfinished episodes, one of each simulator, as they stand."""
-        values: list[dict[str, float]] = []
-        for env in self.groups:
-            values += env.values_so_far() if isinstance(env, RowVectorEnv) else [{}] * env.num_envs
+        values = [own for vector in self.groups for own in vector.values_so_far()]
         return [self._totals.so_far(number, own) for number, own in enumerate(values)]
-
-    def rows(self, group: int) -> slice:
-        """The rows of a group, of all N."""
-        count = self.count // len(self.groups)
-        return slice(group * count, (group + 1) * count)
 
     def arrange(self, names: Sequence[str]) -> None:
         """Put the parts of observations into the order of `names`, a permutation of their own. Call it before reset."""
@@ -139,7 +214,6 @@ class Simulators:
                 self._early_reset = None
             self.observations = Observations.of(arranged(self.observations.space, names))
             for env in self.groups:
-                assert isinstance(env, RowVectorEnv)
                 env.arrange(self.observations.space)
 
     def succeed(self, old: Simulators) -> None:
@@ -151,15 +225,9 @@ class Simulators:
     def rest(self, resting: Bools) -> None:
         """In an evaluation of one group: mark the simulators that have no episode to play. Their rows mean nothing."""
         (vector,) = self.groups
-        if isinstance(vector, RowVectorEnv):
-            vector.rest(np.flatnonzero(resting).tolist())
+        vector.rest(np.flatnonzero(resting).tolist())
         self._resting = resting.repeat(self.agents)
         self._early_reset = None
-
-    def take_restarts(self) -> list[Restart]:
-        """The restarts since the last call."""
-        events, self.restarts.events = self.restarts.events, []
-        return events
 
     def offer_masks(self, seed: int) -> bool:
         """Tell whether a reset gives action masks. If the next `reset` has this seed, it takes over this one."""
@@ -181,14 +249,15 @@ class Simulators:
         else:
             begun = self.supervisor.reset(self.groups, self._firsts, seed)
         observations = np.concatenate([shown for shown, _ in begun])
-        self.first = observations
+        self._first = observations
+        self._stand_ins = [observations[rows] for rows in self._rows]
         self._require_finite("observations", observations, self._numbers)
         self.checks.after_reset(self.observations, observations, self._numbers)
         for group, (_, info) in enumerate(begun):
             rows = self.rows(group)
             self._totals.clear(rows)
             self._lives.begin(rows, info)
-            self._resetting[rows] = ~info["present"] if self.agents > 1 else False
+            self._absent[rows] = ~info["present"] if self.agents > 1 else False
         if self.transcriber:
             self.transcriber.begin(observations)
         return observations
@@ -222,76 +291,55 @@ class Simulators:
         return step
 
     def _advance(self, actions: Array, group: int) -> Step:
-        env = self.groups[group]
-        first = self._firsts[group]
-        stepped, broken = self.supervisor.step(env, group, first, actions)
-        info = stepped[4]
-        if "ended" in info and isinstance(env, RowVectorEnv) and not self._resets_next_step:
-            assert self.first is not None
-            lost = self.supervisor.failed_resets.note(env, group, first, stepped, self.first[self.rows(group)])
-            broken = sorted(lost.union(broken))
-        step = self._simple_step(stepped, group) if self._simple and not broken else self._step(stepped, group, broken)
-        step.raw_rewards = stepped[1]
-        step.finals = None if self._resets_next_step else info.get("final_obs")
-        return step
-
-    def _simple_step(self, stepped: Stepped, group: int) -> Step:
-        observations, rewards, terminated, truncated, info = stepped
+        """Step a group. A step in which nothing special happens is a few additions, as one may take microseconds."""
         numbers, returns, lengths = self._views[group]
-        if not (surely_fit(rewards, LARGEST_REWARD) and surely_fit(observations)):
-            self._require_finite("rewards", rewards, numbers)
+        vector = self.groups[group]
+        stepped, broken = self.supervisor.step(vector, group, self._firsts[group], actions, self._stand_ins[group])
+        observations, rewards, terminated, truncated, info = stepped
+        # The rows whose simulator has taken a step of an episode.
+        advanced = self._cut_off(stepped, broken) if broken else self._all
+        if (late_reset := info.get("late_reset")) is not None:
+            advanced = ~late_reset
+        learned = np.sign(rewards) if self._clip_rewards else rewards
+        if not (surely_fit(learned, LARGEST_REWARD) and surely_fit(observations)):
+            self._require_finite("rewards", learned, numbers)
             self._require_finite("observations", observations, numbers)
         returns += rewards
-        lengths += self._ones
-        step = Step(observations, rewards.astype(np.float32), terminated, truncated, self._all, terminated, None, [])
-        if ended := info.get("ended"):
-            step.episodes = self._finish(group, ended)
-            if np.count_nonzero(truncated):
-                self.checks.note_flags(terminated, truncated)
-                step.over = terminated | truncated
-                step.truncated = truncated & ~terminated
-                step.final_observations = self._finals(info.get("final_obs"), step.truncated, numbers)
+        lengths += self._ones if advanced is self._all else advanced
+        step = Step(observations, learned.astype(np.float32), terminated, truncated, advanced, terminated, None, [])
+        step.raw_rewards = rewards
+        step.finals = info.get("final_obs")
+        ended = info.get("ended")
+        if (ended or self.agents > 1) and np.count_nonzero(truncated):
+            self.checks.note_flags(terminated, truncated)
+            step.over = terminated | truncated
+            step.truncated = truncated & ~terminated
+            step.final_observations = self._finals(step.finals, step.truncated, numbers)
+        if self._lives.episodic:
+            self._lives.follow(self._rows[group], step, info)
+        if self.agents > 1:
+            self._follow_agents(self._rows[group], step, info["present"])
+        if late_reset is not None:
+            step.over = late_reset
+        if ended:
+            step.episodes = self._finish(group, ended, broken)
         return step
 
-    def _step(self, stepped: Stepped, group: int, broken: list[int]) -> Step:
-        observations, rewards, terminated, truncated, info = stepped
-        numbers, returns, lengths = self._views[group]
-        rows = self.rows(group)
-        resetting = self._resetting[rows]
-        unbroken = self._cut_off(stepped, broken) if broken else self._all
-        # A row that only resets belongs to no episode: neither its reward nor its flags count.
-        playing = ~resetting
-        valid = playing & unbroken & ~self._lives.fire_next[rows]
-        learned = np.sign(rewards) if self._clip_rewards else rewards
-        self._require_finite("rewards", learned, numbers)
-        self._require_finite("observations", observations, numbers)
-        self.checks.note_flags(terminated, truncated)
-        truncated = truncated & ~terminated & playing
-        terminated = terminated & playing
-        over = terminated | truncated
-        final = self._finals(observations if self._resets_next_step else info.get("final_obs"), truncated, numbers)
-        terminated |= self._lives.lost(rows, info, playing & ~over)
-        ended = info.get("ended", {})
-        present = None
-        if self.agents > 1:
-            present = info["present"]
-            begun = over | resetting
-            returns += rewards
-            lengths += unbroken
-            self._totals.took_part[rows] |= valid
-            resetting[:] = ~present
-        else:
-            begun = ~playing if self._resets_next_step else over
-            returns += np.where(playing, rewards, 0)
-            lengths += playing & unbroken
-            ended = {row: ended.get(row, {}) for row in over.nonzero()[0].tolist()}
-            resetting[:] = over & self._resets_next_step
-        episodes = self._finish(group, ended, broken)
-        return Step(
-            observations, learned.astype(np.float32), terminated, truncated, valid, begun, final, episodes, present
-        )
+    def _follow_agents(self, rows: slice, step: Step, present: Bools) -> None:
+        """Take the rows of agents that were absent out of a step, and note who is `present` for the next one."""
+        absent = self._absent[rows]
+        step.valid = step.valid & ~absent
+        step.over = step.over | absent
+        step.terminated = step.terminated & ~absent
+        if step.final_observations is not None:
+            acted = ~absent[step.truncated]
+            step.final_observations = step.final_observations[acted] if acted.any() else None
+            step.truncated = step.truncated & ~absent
+        step.present = present
+        self._totals.took_part[rows] |= step.valid
+        absent[:] = ~present
 
-    def _cut_off(self, stepped: Stepped, broken: list[int]) -> Bools:
+    def _cut_off(self, stepped: Stepped, broken: Sequence[int]) -> Bools:
         """Turn the step of these simulators into a truncation without reward; returns the rows of the others."""
         observations, rewards, terminated, truncated, info = stepped
         lost = np.isin(np.arange(len(rewards)) // self.agents, broken)
@@ -328,7 +376,7 @@ class Simulators:
         """Raise SimulatorError if a value is not finite, or too large. Row i is of simulator `numbers[i]`."""
         for row, text in flaws(name, values, self.observations):
             group, index = divmod(int(numbers[row]), self.groups[0].num_envs // self.agents)
-            quoted = env.last_words(index) if isinstance(env := self.groups[group], RowVectorEnv) else ""
+            quoted = self.groups[group].last_words(index)
             raise SimulatorError(f"simulator {numbers[row]} of this rank {text}{quoted}")
 
     def state(self) -> dict[str, Array] | None:
@@ -354,7 +402,7 @@ class Simulators:
             "returns": self._totals.returns,
             "lengths": self._totals.lengths,
             "lives": self._lives.left,
-            "resetting": self._resetting,
+            "resetting": self._absent,
             "fire_next": self._lives.fire_next,
             **({"transcribed": self.transcriber.shown} if self.transcriber else {}),
         }
@@ -366,19 +414,19 @@ class Simulators:
         self.groups = ()
 
 
-def _common_chain(groups: Sequence[VectorEnv[Any, Any, Any]]) -> Chain:
-    """The facts about the wrappers of all groups. Raises SpaceError if the groups differ."""
+# BEGIN OLD NAMES
+if TYPE_CHECKING:
+    Simulators = SimulatorsProtocol
+else:
+    Simulators = RankSimulators
+# END OLD NAMES
+
+
+def _common_chain(groups: Sequence[RowVectorEnv]) -> Chain:
+    """Return the facts about the wrappers of all groups. Raises SpaceError if the groups differ."""
     spaces = [(env.single_observation_space, env.single_action_space, env.num_envs) for env in groups]
     if any(others != spaces[0] for others in spaces):
         raise SpaceError("its simulators differ; they must all have the same spaces")
-    chain = groups[0].chain if isinstance(groups[0], RowVectorEnv) else Chain()
-    if any(isinstance(env, RowVectorEnv) and env.chain.flattened != chain.flattened for env in groups):
+    if any(env.chain.flattened != groups[0].chain.flattened for env in groups):
         raise SpaceError(f"its simulator groups flatten a Dict in different orders; {FIX_THE_ORDER}")
-    return chain
-
-
-def _resets_next_step(vector: VectorEnv[Any, Any, Any]) -> bool:
-    mode = vector.metadata["autoreset_mode"]
-    if mode not in (AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP):
-        raise ValueError(f"autoreset mode {mode} is not handled; expected NEXT_STEP or SAME_STEP")
-    return bool(mode == AutoresetMode.NEXT_STEP)
+    return groups[0].chain

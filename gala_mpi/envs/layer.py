@@ -1,32 +1,83 @@
-"""The base of all that wraps a rank's `Simulators`, such as the policy's view of them. Local."""
+"""The base of all that wraps a rank's simulators, such as the policy's view of them."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
 
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import Simulators, SimulatorsProtocol
 from gala_mpi.envs.spaces import Array
-from gala_mpi.envs.transitions import Transcriber
+from gala_mpi.envs.steps import Bools, Episode, Step
 
 
-class Layer:
-    """As `Simulators`: the `inner` ones answer whatever a subclass does not define.
-
-    A `transcriber` is set on the outermost layer alone, so that transitions have what the policy sees and chooses.
-    """
+class Layer(SimulatorsProtocol):
+    """`Simulators` that pass every call on to the `inner` ones. A subclass overrides what it changes."""
 
     def __init__(self, inner: Simulators) -> None:
         self._inner = inner
-        self.transcriber: Transcriber | None = None
+        self.groups = inner.groups
+        self.count = inner.count
+        self.agents = inner.agents
+        self.observations = inner.observations
+        self.actions = inner.actions
+        self.chain = inner.chain
+        self.checks = inner.checks
+        self.supervisor = inner.supervisor
+        self.isolated = inner.isolated
+        self.transcriber = None
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
+    @property
+    def first(self) -> Array | None:
+        """The environment's own observations of the last reset."""
+        return self._inner.first
 
-    def _transcribe_reset(self, shown: Array) -> None:
+    @property
+    def present(self) -> Bools | None:
+        """Which rows (N,) have an agent now; None stands for all."""
+        return self._inner.present
+
+    @property
+    def oldest_episode(self) -> int:
+        """The steps of the longest episode under way."""
+        return self._inner.oldest_episode
+
+    @property
+    def under_way(self) -> list[Episode]:
+        """The unfinished episodes, one of each simulator, as they stand."""
+        return self._inner.under_way
+
+    def reset(self, seed: int) -> Array:
+        """Start an episode in every simulator, and return the observations (N, ...)."""
+        return self._inner.reset(seed)
+
+    def step(self, actions: Array, group: int = 0) -> Step:
+        """Take the rows `actions` (n, k) of a policy in the simulators of a group."""
+        return self._inner.step(actions, group)
+
+    def take(self, taken: Array, group: int = 0) -> Step:
+        """Step a group with actions (n, ...) in the environment's own units."""
+        return self._inner.take(taken, group)
+
+    def rest(self, resting: Bools) -> None:
+        """Pause the marked simulators."""
+        self._inner.rest(resting)
+
+    def state(self) -> dict[str, Array] | None:
+        """Return all that the next step depends on, by names, or None if the simulators cannot be saved."""
+        return self._inner.state()
+
+    def restore(self, state: Mapping[str, Array]) -> None:
+        """Take over what `state` gave, after a reset. Raises ValueError if it is that of other simulators."""
+        self._inner.restore(state)
+
+    def close(self) -> None:
+        """Free the simulators."""
+        self._inner.close()
+        self.groups = ()
+
+    def _transcribe_reset(self, observations: Array) -> None:
         if self.transcriber:
-            self.transcriber.begin(shown)
+            self.transcriber.begin(observations)
 
-    def _transcribe_step(self, step: Step, chosen: Array, group: int) -> None:
+    def _transcribe_step(self, step: Step, actions: Array, group: int) -> None:
         if self.transcriber:
-            rows = self._inner.rows(group)
-            step.transitions = self.transcriber.note(rows, chosen, step.raw_rewards, step, step.finals)
+            step.transitions = self.transcriber.note(self.rows(group), actions, step.raw_rewards, step, step.finals)

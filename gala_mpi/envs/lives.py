@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.steps import Step
 
 # The action with which a game begins its next life.
 FIRE = 1
@@ -42,12 +43,13 @@ class Lives:
         due = self.fire_next[rows]
         return np.where(due, FIRE, actions) if np.count_nonzero(due) else actions
 
-    def lost(self, rows: slice, info: Mapping[str, Any], continuing: Array) -> Array:
-        """Take in the info of a step; returns which rows (n,) have lost a life in an episode that is `continuing`."""
-        lost = np.zeros_like(continuing)
-        if self.episodic and "lives" in info:
-            lost = (info["lives"] < self.left[rows]) & continuing
+    def follow(self, rows: slice, step: Step, info: Mapping[str, Any]) -> None:
+        """Terminate the rows of a step that have lost a life, and mark those as not valid in which FIRE was pressed."""
+        lost = np.zeros_like(step.valid)
+        if "lives" in info:
+            lost = (info["lives"] < self.left[rows]) & step.valid & ~step.over
             self.left[rows] = info["lives"]
+        step.terminated = step.terminated | lost
         if self.fires:
+            step.valid = step.valid & ~self.fire_next[rows]
             self.fire_next[rows] = lost
-        return lost

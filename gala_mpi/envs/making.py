@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.envs.background import Background
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import RankSimulators, Step
 from gala_mpi.envs.instance import Site, folder_path
-from gala_mpi.envs.kinds.kind import Env, Group, Kind, Vector
+from gala_mpi.envs.kinds.kind import Env, Group, Kind, make_wrapped
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.kinds.wrapping import find_wrapper
@@ -41,7 +41,10 @@ log = logging.getLogger(__name__)
 def check_environment(config: EnvironmentConfig, *, dry: bool = False) -> None:
     """Import what the settings name. Raises ConfigError if that, or the environment, is not known."""
     _import_code(config)
-    kind_of(config).check(dry=dry)
+    kind = kind_of(config)
+    kind.check(dry=dry)
+    if (ranks := config.ranks_per_simulator) > 1 and not kind.traits.calls_mpi:
+        raise ConfigError("ranks_per_simulator", ranks, f"1 for {config.env}: it takes no MPI communicator")
 
 
 def _import_code(config: EnvironmentConfig) -> None:
@@ -69,7 +72,7 @@ def refused(env: str) -> Iterator[None]:
 
 def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     """One simulator with its wrappers, after `check_environment`. It is `given` these options beside --env-kwargs."""
-    return kind_of(config).make_one(**given)
+    return make_wrapped(kind_of(config), **given)
 
 
 def make_simulators(
@@ -83,7 +86,7 @@ def make_simulators(
     apart: bool = False,
     isolated: bool | None = None,
     find_masks: bool = False,
-) -> Simulators:
+) -> RankSimulators:
     """Make the simulators of one rank. If they disturb each other within a process, each gets a worker.
 
     Args:
@@ -116,14 +119,16 @@ def make_simulators(
     return simulators
 
 
-def _kept_apart(config: EnvironmentConfig, build: Callable[..., Simulators], isolated: bool | None) -> Simulators:
+def _kept_apart(
+    config: EnvironmentConfig, build: Callable[..., RankSimulators], isolated: bool | None
+) -> RankSimulators:
     """Build the simulators as the settings say, or each in a worker if they are or must be `isolated`."""
-    kind = kind_of(config)
     if not isolated:
+        info = kind_of(config).describe()
         # Without workers, such a simulator steps through MPI or in a vector of its own.
-        can_try = kind.may_share_state and (config.workers > 0 or not kind.obstacle_to_workers)
+        can_try = info.may_share_state and (config.workers > 0 or info.can_use_workers)
         with contextlib.suppress(SharedStateError):
-            return build(_with_enough_workers(config), tries=isolated is None and can_try)
+            return build(_with_enough_workers(config, info.most_per_process), tries=isolated is None and can_try)
     config = replace(config, workers=len(config.groups[0]))
     try:
         simulators = build(config, tries=False, verifies=isolated is None)
@@ -140,9 +145,9 @@ def _kept_apart(config: EnvironmentConfig, build: Callable[..., Simulators], iso
     return simulators
 
 
-def _offer_masks(kind: Kind, simulators: Simulators, seed: int) -> bool:
+def _offer_masks(kind: Kind, simulators: RankSimulators, seed: int) -> bool:
     """Tell whether the simulators offer action masks. If they do, or if their reset raises, they are closed."""
-    if not (simulators.actions.choices and kind.can_be_remade and isinstance(simulators.groups[0], RowVectorEnv)):
+    if not (simulators.actions.choices and kind.traits.can_be_remade and simulators.groups[0].may_offer_masks):
         return False
     with contextlib.ExitStack() as opened:
         opened.callback(simulators.close)
@@ -163,39 +168,42 @@ def _build(
     apart: bool,
     tries: bool,
     verifies: bool = False,
-) -> Simulators:
+) -> RankSimulators:
     """Make the vectors and what supervises them. Most arguments are those of `make_simulators`.
 
     If it `tries`, each process that is to hold several simulators first tries whether two disturb each other. If it
     `verifies`, two in workers of their own are tried. Either raises SharedStateError.
     """
     background: Background[Step] | None = None
-    if apart and (config.workers or kind_of(config).computes_elsewhere):
+    if apart and (config.workers or kind_of(config).traits.computes_elsewhere):
         config = _split(config)
         background = Background(config.simulator_groups)
     kind = kind_of(config)
     temporary = contextlib.ExitStack()
     site = replace(site, root=(site.root or temporary.enter_context(private_folder())).absolute())
     cleanup = contextlib.ExitStack()
-    cleanup.callback(kind.after_close, temporary.close)
+    if kind.pool:
+        # The solver's ranks use their folders until the end of the job.
+        cleanup.callback(kind.pool.after_close.append, temporary.close)
+    else:
+        cleanup.callback(temporary.close)
     marking = _reaped(kind, cleanup)
     groups = [Group(numbers, site, threads, rendered, make_on_all_ranks=make) for numbers in config.groups]
     makers = [partial(_vector, kind, group, stream, tries) for group in groups]
     in_this_process = range(0 if config.workers else config.simulators)
-    vectors: list[Vector] = []
+    vectors: list[RowVectorEnv] = []
     try:
         if verifies:
             _try_two(lambda group: _vector(kind, group, stream, False), site, range(config.simulators))
         with marking:
             if tries:
-                _try_two(kind.serial_vector, site, in_this_process)
+                _try_two(kind.make_vector, site, in_this_process)
             with kind.starting(map(site.instance, in_this_process)):
-                _make_all(vectors, makers, None if kind.calls_mpi else background)
+                _make_all(vectors, makers, None if kind.traits.calls_mpi else background)
         can_rebuild = isinstance(vectors[0], SerialVectorEnv | WorkerVectorEnv)
         restarts = Restarts(config.max_env_restarts if can_rebuild else 0, site, config.simulators)
         supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
-        rules = kind.learning_rules(vectors[0])
-        simulators = Simulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor, **rules)
+        simulators = RankSimulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor)
     except BaseException:
         for vector in vectors:
             with contextlib.suppress(Exception):
@@ -211,13 +219,13 @@ def _build(
     return simulators
 
 
-def _try_two(make: Callable[[Group], Vector], site: Site, numbers: range) -> None:
+def _try_two(make: Callable[[Group], RowVectorEnv], site: Site, numbers: range) -> None:
     """Raise SharedStateError if the first two of these simulators disturb each other. Their new folders are removed."""
     if len(numbers) < 2:
         return
     folders = [folder_path(site.instance(number)) for number in numbers[:2]]
     new_folders = [folder for folder in folders if not folder.exists()]
-    is_shared = disturb_each_other(lambda place: make(Group(numbers[place : place + 1], site)))
+    is_shared = disturb_each_other(lambda place: make(Group(numbers[place : place + 1], site, one_by_one=True)))
     # A model may free its port or licence only when it is collected.
     gc.collect()
     for folder in new_folders:
@@ -226,9 +234,8 @@ def _try_two(make: Callable[[Group], Vector], site: Site, numbers: range) -> Non
         raise SharedStateError
 
 
-def _with_enough_workers(config: EnvironmentConfig) -> EnvironmentConfig:
-    """The settings with so many workers that no process holds more simulators than their kind allows."""
-    most = kind_of(config).most_per_process
+def _with_enough_workers(config: EnvironmentConfig, most: int | None) -> EnvironmentConfig:
+    """Return the settings with enough workers for no process to hold more than `most` simulators."""
     if most is None or config.simulators <= most:
         return config
     return replace(config, workers=max(config.workers, math.ceil(len(config.groups[0]) / most)))
@@ -244,17 +251,17 @@ def _split(config: EnvironmentConfig) -> EnvironmentConfig:
 
 def _reaped(kind: Kind, cleanup: contextlib.ExitStack) -> contextlib.AbstractContextManager[None]:
     """Have the programs that these simulators start end with this process; returns the block to call them in."""
-    if not (kind.config.workers or kind.config.wrapper or kind.starts_programs):
+    if not (kind.config.workers or kind.config.wrapper or kind.traits.starts_programs):
         return contextlib.nullcontext()
     reaper = own_reaper()
     reaper.open()
     cleanup.callback(reaper.close)
     # Workers and outside programs have the mark from their start.
-    return contextlib.nullcontext() if kind.config.workers or kind.computes_elsewhere else reaper
+    return contextlib.nullcontext() if kind.config.workers or kind.traits.computes_elsewhere else reaper
 
 
 def _make_all(
-    vectors: list[Vector], makers: Sequence[Callable[[], Vector]], background: Background[Step] | None
+    vectors: list[RowVectorEnv], makers: Sequence[Callable[[], RowVectorEnv]], background: Background[Step] | None
 ) -> None:
     """Add what is made to `vectors`, also if some maker raises."""
     if background is None:
@@ -268,16 +275,16 @@ def _make_all(
 
 def _advice(kind: Kind, restarts: Restarts, site: Site) -> str:
     """What the error of a step says about restarts."""
-    if kind.restart_advice is not None:
-        return kind.restart_advice
+    if kind.traits.restart_advice is not None:
+        return kind.traits.restart_advice
     return "" if restarts.limit or site.evaluation else RESTART_ADVICE
 
 
-def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> Vector:
+def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> RowVectorEnv:
     config = kind.config
     if not config.workers:
         # MPI forbids forking after its start, and processes for light environments cost more than they give.
-        return kind.vector(group)
+        return kind.make_vector(group)
     callables = pack_provided([config.env, *config.wrapper])
     make = partial(_in_worker, kind, callables, stream, group.rendered, group.site, tries)
     tolerant = config.max_env_restarts != 0
@@ -287,7 +294,7 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> V
         make,
         config.simulator_timeout_s,
         tolerant=tolerant,
-        replaces_grown=tolerant and kind.forgets_episodes,
+        replaces_grown=tolerant and kind.traits.forgets_episodes,
         trial_limit_s=group.site.trial_limit_s,
     )
 
@@ -311,6 +318,8 @@ def _in_worker(
     # The user's modules may have loaded torch.
     seed_at_start(*own_stream)
     if tries and not restarts:
-        _try_two(kind.serial_vector, site, numbers)
+        _try_two(kind.make_vector, site, numbers)
     with kind.starting(map(site.instance, numbers, restarts or [0] * len(numbers))):
-        return kind.serial_vector(Group(numbers, site, rendered=rendered, restarts=restarts))
+        vector = kind.make_vector(Group(numbers, site, rendered=rendered, restarts=restarts, one_by_one=True))
+    assert isinstance(vector, SerialVectorEnv)
+    return vector

@@ -2,6 +2,10 @@
 
 Gymnasium looks at nothing that such a vector gives. Here each array is looked at once a step, and copied: a vector may
 write the next step over it.
+
+This is the only place that knows Gymnasium's autoreset modes. A vector that resets in the next step cannot be made to
+reset a single simulator sooner: only Gymnasium's own vectors take a `reset_mask`, and others would reset all. So its
+last observation is reported as that of any other vector, and the step that only resets as a `late_reset`.
 """
 
 from __future__ import annotations
@@ -48,7 +52,8 @@ class OwnVectorEnv(RowVectorEnv):
         mode = env.metadata.get("autoreset_mode")
         if mode not in MODES:
             raise SimulatorError(f"{_name()} resets by {mode}; expected {MODES[0]} or {MODES[1]}")
-        self.metadata = {"autoreset_mode": mode}
+        # If it resets in the next step: the rows in which that step will only reset.
+        self._due = np.zeros(env.num_envs, np.bool_) if mode is AutoresetMode.NEXT_STEP else None
 
     @classmethod
     def make(cls, env: str, count: int, options: dict[str, Any], keys: Sequence[str] = ()) -> OwnVectorEnv:
@@ -72,7 +77,10 @@ class OwnVectorEnv(RowVectorEnv):
             observations, told = parts(self._env.reset(seed=seed, options=options), "reset", RESET)
             self._values.take(range(self.num_envs))
             self._values.note_vector(told, self._all)
-            return self._encode(observations, "reset"), {"masks": offers_mask(self._env, observations, told)}
+            if self._due is not None:
+                self._due = np.zeros_like(self._due)
+            info = {"masks": offers_mask(self._env, observations, told)}
+            return self._encode(observations, "reset"), info | self._lives(told)
 
     def step(self, actions: Array) -> tuple[Array, Array, Array, Array, dict[str, Any]]:
         """Take `actions` (N, ...)."""
@@ -81,16 +89,28 @@ class OwnVectorEnv(RowVectorEnv):
             observations, rewards = self._encode(found[0], "step"), self._column("rewards", found[1], NUMBERS)
             terminated = self._column("terminated", found[2], FLAGS).astype(np.bool_)
             truncated = self._column("truncated", found[3], FLAGS).astype(np.bool_)
-            cut = truncated & ~terminated
-            info: dict[str, Any] = {"ended": self._ended(found[4], terminated | truncated)}
-            if self.metadata["autoreset_mode"] is AutoresetMode.SAME_STEP and info["ended"]:
+            info = self._lives(found[4])
+            if self._due is not None:
+                # A row that only resets belongs to no episode: neither its reward nor its flags count.
+                info["late_reset"] = due = self._due
+                rewards[due] = terminated[due] = truncated[due] = 0
+                self._due = terminated | truncated
+            if ended := self._ended(found[4], terminated | truncated):
+                info["ended"] = ended
                 info["final_obs"] = finals = np.full(self.num_envs, None)
-                if cut.any():
-                    self._keep_finals(found[4], cut, finals)
-                # Only stored transitions have these, and nothing is learned from them.
-                with contextlib.suppress(MisfitError, AttributeError, LookupError, TypeError):
-                    self._keep_finals(found[4], terminated, finals)
+                if self._due is not None:
+                    for row in ended:
+                        finals[row] = observations[row].copy()
+                else:
+                    if (cut := truncated & ~terminated).any():
+                        self._keep_finals(found[4], cut, finals)
+                    # Only stored transitions have these, and nothing is learned from them.
+                    with contextlib.suppress(MisfitError, AttributeError, LookupError, TypeError):
+                        self._keep_finals(found[4], terminated, finals)
             return observations, rewards, terminated, truncated, info
+
+    def _lives(self, info: Any) -> dict[str, Any]:
+        return {"lives": info["lives"]} if self.rules.episodic_life and "lives" in info else {}
 
     def _ended(self, told: object, over: Array) -> dict[int, dict[str, float]]:
         """The user's metrics of the episodes that are `over`. Beside a final_info, the info is of the next ones."""

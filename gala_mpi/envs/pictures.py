@@ -2,42 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.user_code import SimulatorError
 
 Picture = npt.NDArray[np.uint8]
 FRAMES_A_S = 30
 
 
-@dataclass(frozen=True)
-class Shown:
-    """Simulators, `look` for what the first shows now, (H, W, 3), and how many pictures make a second."""
+class Camera:
+    """Takes pictures of the first of one group of `rendered` simulators, from their next reset on."""
 
-    simulators: Simulators
-    look: Callable[[], Picture]
-    rate: Callable[[], float]
-    stop: Callable[[], None] = lambda: None
-    """Ends the work that only pictures need."""
+    def __init__(self, simulators: Simulators) -> None:
+        self.simulators = simulators
+        (self._vector,) = simulators.groups
+        self._vector.begin_pictures()
 
     @property
     def per_second(self) -> float:
-        """Pictures per second, after a reset."""
-        return self.rate()
+        """The pictures that make a second, after a reset."""
+        return self._vector.picture()[1] or FRAMES_A_S
+
+    def look(self) -> Picture:
+        """Return what the simulator shows now, (H, W, 3). Raises SimulatorError if there is no picture."""
+        return as_bytes(self._vector.picture()[0])
+
+    def stop(self) -> None:
+        """End the work that only pictures need."""
+        self._vector.end_pictures()
 
 
-def rendered_view(simulators: Simulators) -> Shown:
-    """A view of one group of `rendered` simulators. Its `look` raises SimulatorError if there is no picture."""
-    (group,) = simulators.groups
-    assert isinstance(group, RowVectorEnv)
-    return Shown(simulators, lambda: as_bytes(group.picture()[0]), lambda: group.picture()[1] or FRAMES_A_S)
+# BEGIN OLD NAMES
+Shown = rendered_view = Camera
+# END OLD NAMES
 
 
 def as_bytes(picture: npt.NDArray[Any]) -> Picture:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from gymnasium.vector import VectorEnv
@@ -55,8 +54,24 @@ class Failure:
     error: Exception
 
 
-class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
+class LearningRules(NamedTuple):
+    """How the learner sees other rewards or ends than a vector gives. The statistics of episodes ignore these rules.
+
+    Attributes:
+        clip_rewards: Whether it sees only the sign of a reward.
+        episodic_life: Whether a lost life ends its return, although the episode continues.
+        fire_after_life: Whether FIRE is pressed after a lost life, as some games wait for that.
+    """
+
+    clip_rewards: bool = False
+    episodic_life: bool = False
+    fire_after_life: bool = False
+
+
+class RowVectorEnv(VectorEnv[Any, Any, Any]):
     """A vector environment that gives observations as rows, `agents` of them for each simulator.
+
+    A simulator whose episode ends is reset in the same step, so that its rows show the start of the next episode.
 
     `chain` describes the wrappers of its first simulator. An info has these keys, each only where it applies:
 
@@ -64,12 +79,16 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
     ended       the user's metrics, by the index of each simulator whose episode has ended
     masks       after a reset: True if the environment offers action masks
     present     of PettingZoo's environments: the rows whose agents act next
+    lives       of games: the lives that each row has left
+    late_reset  of a foreign vector that resets a step late: the rows that have only been reset, and took no action
     failures    the simulators that have failed, if that is tolerated or an episode has just ended; rows hold anything
     """
 
     observations: Observations
     chain: Chain
     agents = 1
+    rules = LearningRules()
+    may_offer_masks = True
     tolerant = False
     """Whether a simulator can be rebuilt after an exception, which is then reported among the failures."""
 
@@ -81,9 +100,15 @@ class RowVectorEnv(VectorEnv[Any, Any, Any], ABC):
         """What the first simulator renders, and its frames per second. Raises SimulatorError."""
         raise SimulatorError("it cannot be rendered")
 
-    @abstractmethod
+    def begin_pictures(self) -> None:
+        """Start the work that only `picture` needs. Call it before a reset."""
+
+    def end_pictures(self) -> None:
+        """End the work that only `picture` needs."""
+
     def values_so_far(self) -> list[dict[str, float]]:
-        """The user's metrics of each simulator's current episode."""
+        """Return the user's metrics of each simulator's current episode."""
+        return [{}] * (self.num_envs // self.agents)
 
     def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
         """Close the simulators of a Failure and make them anew. `restarts` counts those of each of the vector's."""

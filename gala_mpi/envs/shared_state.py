@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
-from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.kinds.kind import Vector
+from gala_mpi.envs.environments import RankSimulators, Simulators
+from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.seeding import keeping_globals
 from gala_mpi.envs.spaces import Array
 
@@ -34,7 +34,7 @@ ROUNDING = 1e-13
 ACTION_SIZE = 0.25
 
 
-def disturb_each_other(make: Callable[[int], Vector]) -> bool:
+def disturb_each_other(make: Callable[[int], RowVectorEnv]) -> bool:
     """Try whether one simulator changes another's episode. The global random generators stay as they were.
 
     A simulator that fails gives no evidence, and its error is left to the simulators that are made for real.
@@ -44,11 +44,11 @@ def disturb_each_other(make: Callable[[int], Vector]) -> bool:
     """
     try:
         with keeping_globals(), _without_warnings(), contextlib.ExitStack() as opened:
-            first = opened.enter_context(contextlib.closing(Simulators(make(0), scale_actions=True)))
+            first = opened.enter_context(contextlib.closing(RankSimulators(make(0), scale_actions=True)))
             opening = _until_it_moves(first)
             steps = len(opening) - 1
             alone = [np.concatenate(opening), _replay(steps, first)]
-            second = opened.enter_context(contextlib.closing(Simulators(make(1), scale_actions=True)))
+            second = opened.enter_context(contextlib.closing(RankSimulators(make(1), scale_actions=True)))
             beside: list[Array] = []
             for _ in range(CONFIRMATIONS):
                 beside.append(_replay(steps, first, second))

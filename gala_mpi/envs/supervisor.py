@@ -6,9 +6,6 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
-
-from gymnasium.vector import VectorEnv
 
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.failed_resets import FailedResets
@@ -19,7 +16,6 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Step
 from gala_mpi.user_code import summary
 
-Vector = VectorEnv[Any, Any, Any]
 log = logging.getLogger(__name__)
 
 
@@ -43,7 +39,7 @@ class Supervisor:
     clean_up: Callable[[], object] | None = None
     failed_resets: FailedResets = field(default_factory=FailedResets)
 
-    def reset(self, groups: Sequence[Vector], firsts: Sequence[int], seed: int) -> list[tuple[Array, Info]]:
+    def reset(self, groups: Sequence[RowVectorEnv], firsts: Sequence[int], seed: int) -> list[tuple[Array, Info]]:
         """Reset each group, whose first simulator has its number in `firsts`; returns observations and infos."""
         # The thread of a single group may be the caller, and would wait for itself.
         each = self.background.pool.map if self.background and len(groups) > 1 else map
@@ -51,25 +47,33 @@ class Supervisor:
             # Each simulator has a seed of its own, whichever group it is in.
             begun = list(each(lambda vector, first: vector.reset(seed=seed + first), groups, firsts))
             for vector, first, (observations, info) in zip(groups, firsts, begun, strict=True):
-                if self.restarts.limit and isinstance(vector, RowVectorEnv):
+                if self.restarts.limit:
                     self.restarts.after_reset(vector, first, observations, info)
         return begun
 
-    def step(self, vector: Vector, group: int, first: int, actions: Array) -> tuple[Stepped, list[int]]:
-        """Step a group whose first simulator has the number `first`.
+    def step(
+        self, vector: RowVectorEnv, group: int, first: int, actions: Array, stand_ins: Array
+    ) -> tuple[Stepped, Sequence[int]]:
+        """Step a group, and return what its vector gave and the indices of the simulators whose step is broken.
 
-        Returns what the vector gave, and the indices of the simulators whose step a restart has broken.
+        Args:
+            vector: The group's simulators.
+            group: Its number.
+            first: The number of its first simulator.
+            actions: In the environment's own units, (n, ...).
+            stand_ins: Real observations (n, ...), which a simulator shows once it has failed and cannot be rebuilt.
         """
         if self.failed_resets.errors:
             # Groups that take turns finish their round, so that its steps are counted.
             self.failed_resets.raise_error(group if group or self.background else None)
         with self.marking:
             stepped = vector.step(actions)
-            if self.restarts.limit and isinstance(vector, RowVectorEnv):
-                return stepped, self.restarts.after_step(vector, first, stepped)
-        return stepped, []
+            broken = self.restarts.after_step(vector, first, stepped) if self.restarts.limit else ()
+        if "ended" in stepped[4] and "late_reset" not in stepped[4]:
+            return stepped, sorted(self.failed_resets.note(vector, group, first, stepped, stand_ins).union(broken))
+        return stepped, broken
 
-    def close(self, groups: Sequence[Vector]) -> None:
+    def close(self, groups: Sequence[RowVectorEnv]) -> None:
         """Free the simulators. What goes wrong with that is a warning: all has been learned by then."""
         if self.background:
             self.background.settle()

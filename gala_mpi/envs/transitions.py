@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array, Observations
-
-if TYPE_CHECKING:
-    from gala_mpi.envs.environments import Step
+from gala_mpi.envs.steps import Step
 
 
 def transition_type(observations: Observations, actions: Actions) -> np.dtype[np.void]:

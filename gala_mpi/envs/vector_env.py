@@ -14,7 +14,6 @@ from typing import Any
 
 import gymnasium
 import numpy as np
-from gymnasium.vector import AutoresetMode
 
 from gala_mpi.envs.checks.faint_signals import GivenSignals, has_numbers
 from gala_mpi.envs.info_values import InfoValues
@@ -106,7 +105,6 @@ class SerialVectorEnv(RowVectorEnv):
         named = replace(self.observations, inner=named) if self.observations.inner else named
         self._given = GivenSignals(named) if watched and has_numbers(named) else None
         self._values = InfoValues((*keys, *self.chain.metrics))
-        self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
 
     def _make(self, index: int, restarts: int) -> None:
         name = self._name(index)

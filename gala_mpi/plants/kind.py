@@ -5,13 +5,21 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from gala_mpi.envs.instance import Instance, current_instance
-from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.kinds.kind import (
+    EnvInfo,
+    Kind,
+    StoredEnvironment,
+    Traits,
+    instance_condition,
+    instance_options,
+    training_conditions,
+)
 from gala_mpi.envs.reward_terms import KnownReward
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.plants.known_reward import known_reward
@@ -33,13 +41,14 @@ log = logging.getLogger(__name__)
 class TaskFileKind(Kind):
     """The environment is the path of a task file."""
 
-    starts_anywhere = False
-    chooses_algorithm = True
-    evaluates_on_own = True
-    forgets_episodes = True
-    recording_keywords = (RECORD,)
-    # A condition can change neither `observe` nor [actions].
-    knows_spaces = True
+    traits = Traits(
+        recording_keywords=(RECORD,),
+        is_costly=True,
+        forgets_episodes=True,
+        # A condition can change neither `observe` nor [actions].
+        declares_conditions=True,
+        failure_metric=FAILED,
+    )
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
@@ -50,7 +59,7 @@ class TaskFileKind(Kind):
         return config.is_task_file or config.env.lower().endswith(".fmu")
 
     @property
-    def _path(self) -> Path:
+    def path(self) -> Path:
         if not self.config.is_task_file:
             command = f"gala-mpi inspect {shlex.quote(self.config.env)} > task.toml"
             raise ConfigError.because("env", f"a plant needs a task file; draft one with {command}, and name that")
@@ -59,38 +68,30 @@ class TaskFileKind(Kind):
     @property
     def _task(self) -> Task:
         """The task in the first condition, which evaluations play."""
-        return self._task_in(self.conditions()[0])
+        return self.task_in(self.conditions()[0])
 
-    def _task_in(self, condition: Condition) -> Task:
-        plain = load_task(self._path)
+    def task_in(self, condition: Condition) -> Task:
+        plain = load_task(self.path)
         is_declared = any(one.name == condition.name for one in plain.file.conditions)
-        return load_task(self._path, condition) if is_declared or condition.changes else plain
+        return load_task(self.path, condition) if is_declared or condition.changes else plain
 
-    def _tasks_in(self, conditions: Iterable[Condition]) -> dict[str, Task]:
-        return {one.name: self._task_in(one) for one in conditions}
+    def tasks_in(self, conditions: Iterable[Condition]) -> dict[str, Task]:
+        return {one.name: self.task_in(one) for one in conditions}
 
-    def _changed_parts(self, run: Path, conditions: Iterable[Condition]) -> str:
-        return changed_parts(run, load_task(self._path), self._tasks_in(conditions))
+    def changed_parts(self, run: Path, conditions: Iterable[Condition]) -> str:
+        return changed_parts(run, load_task(self.path), self.tasks_in(conditions))
 
     def conditions(self) -> list[Condition]:
         """With those of the file."""
-        return combined(self.config.condition, self.config.unseen_condition, load_task(self._path).file.conditions)
+        return combined(self.config.condition, self.config.unseen_condition, load_task(self.path).file.conditions)
 
     def check_condition(self, condition: Condition) -> None:
         """Read the task in it."""
         try:
-            task = self._as_played(self._task_in(condition))
+            task = self._as_played(self.task_in(condition))
             check_limited(task, self.config.max_action_change, self.config.initial_action)
         except ValueError as error:
             raise ConfigError.because("env_kwargs", f"in the condition {condition.name}, {error}") from error
-
-    def was_trained_in(self, condition: Condition, run: Path, trained: EnvironmentConfig) -> bool:
-        """The file may have been edited since, so the run's digests decide."""
-        return stored_conditions(run).get(condition.name) == self._task_in(condition).digests
-
-    def options_of(self, instance: Instance) -> dict[str, Any]:
-        """A condition changes keys of the file instead."""
-        return dict(keyword(text, instance) for text in self.config.env_kwargs)
 
     def default_settings(self) -> dict[str, Any]:
         """A worker keeps native code out of the rank, which can then learn while the plant computes."""
@@ -101,16 +102,15 @@ class TaskFileKind(Kind):
                 settings["total_simulators"] = 1
         return settings
 
-    def limit_settings(self) -> dict[str, Any]:
-        """Those of [max_rates], from the values that the actions have during the warm-up."""
+    def derive_settings(self, stored_env: str | None) -> dict[str, Any]:
+        """Return the settings of [max_rates], from the values that the actions have during the warm-up."""
         return limit_settings(self._task, self.config)
 
     def check(self, *, dry: bool = False) -> None:
         """Read the task and the plant's description. None of the plant's code runs."""
-        self.check_ranks()
         task = self._task
         allowed = [DURATION, *([RECORD] if task.file.model.can_record else [])]
-        if self.options_of(Instance()).keys() - allowed:
+        if instance_options(self, Instance()).keys() - allowed:
             remedy = "set values in its [parameters]"
             raise ConfigError.because("env_kwargs", f"a task file takes only {' and '.join(allowed)}; {remedy}")
         try:
@@ -120,7 +120,7 @@ class TaskFileKind(Kind):
 
     def _as_played(self, task: Task) -> Task:
         """The task, with the duration of --env-kwargs. Raises ValueError."""
-        options = self.options_of(Instance())
+        options = instance_options(self, Instance())
         return task.lasting(options[DURATION]) if DURATION in options else task
 
     def with_episodes_of(self, steps: int) -> EnvironmentConfig:
@@ -149,24 +149,24 @@ class TaskFileKind(Kind):
         narrowed = replace(first, changes=tuple(changes.values()))
         return replace(self.config, condition=narrowed.texts, unseen_condition=())
 
-    def warn_of_settings(self) -> None:
+    def warnings(self) -> list[str]:
         """Name inputs that nothing sets, and a recording that is not made."""
-        tasks = self._tasks_in(self.conditions()).values()
-        for warning in dict.fromkeys(text for task in tasks for text in task.warnings()):
-            log.warning("%s: %s", self.config.env, warning)
-        folder = _record_folder(self.options_of(Instance()))
+        tasks = self.tasks_in(self.conditions()).values()
+        texts = list(dict.fromkeys(f"{self.config.env}: {text}" for task in tasks for text in task.warnings()))
+        folder = _record_folder(instance_options(self, Instance()))
         if folder and folder.exists():
-            log.warning("--env-kwargs: %s exists, so no episode is recorded; name a new folder", folder)
+            texts.append(f"--env-kwargs: {folder} exists, so no episode is recorded; name a new folder")
+        return texts
 
     def make(self, options: dict[str, Any]) -> PlantEnv:
         """Open the plant, with the run's solver step or else with one that a trial finds."""
         if options.get("render_mode"):
             raise ConfigError.because("video", "a task file's plant has no pictures; draw its signals with --plot")
         instance = current_instance()
-        condition = self.condition_of(instance)
-        task = self._task_in(condition)
+        condition = instance_condition(self, instance)
+        task = self.task_in(condition)
         made_later = instance.restarts or instance.evaluation
-        if made_later and (changed := self._changed_parts(instance.root, [condition])):
+        if made_later and (changed := self.changed_parts(instance.root, [condition])):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
         with about_task(task.file.path):
             substeps = settle_substeps(task, instance)
@@ -174,7 +174,7 @@ class TaskFileKind(Kind):
 
     def verify(self, instance: Instance) -> list[str]:
         """Compare each distinct plant of the conditions with the user's own."""
-        tasks = {task.digests["plant"]: task for task in self._tasks_in(self.conditions()).values()}
+        tasks = {task.digests["plant"]: task for task in self.tasks_in(self.conditions()).values()}
         lines = []
         for task in tasks.values():
             with about_task(task.file.path):
@@ -185,44 +185,32 @@ class TaskFileKind(Kind):
         """Name the solver steps that the run has stored."""
         steps = {
             name: f"{task.file.timing.period_s / substeps:g} s"
-            for name, task in self._tasks_in(self.training_conditions()).items()
+            for name, task in self.tasks_in(training_conditions(self)).items()
             if (substeps := _stored_substeps(run, task))
         }
         if len(set(steps.values())) > 1:
             return [f"solver step: {', '.join(f'{step} in {name}' for name, step in steps.items())}"]
         return [f"solver step: {step}" for step in set(steps.values())]
 
-    @property
-    def may_share_state(self) -> bool:
-        """A plant that runs as a program of its own shares nothing with the others."""
-        return not self._task.file.model.occupies_cores
-
-    @property
-    def evaluation_starts(self) -> int | None:
-        """The plant's own starts, unless the task draws values."""
+    def describe(self) -> EnvInfo:
+        """Read the task in the conditions of training."""
         task = self._task
+        trained = list(self.tasks_in(training_conditions(self)).values())
+        periods = self._as_played(task).file.timing.periods
         ranges = [*task.file.random.values(), *task.file.set_points.values(), task.series_starts(evaluation=True)]
-        return task.file.model.evaluation_starts if all(low == high for low, high in ranges) else None
+        draws_values = any(low != high for low, high in ranges)
+        return EnvInfo.truncated_after(
+            min(periods, self.config.max_episode_steps or periods),
+            known_reward=self._known_reward(trained),
+            # A plant that runs as a program of its own shares nothing with the others.
+            may_share_state=not task.file.model.occupies_cores,
+            most_per_process=1 if any(one.file.model.one_per_process for one in trained) else None,
+            evaluation_starts=None if draws_values else task.file.model.evaluation_starts,
+            holds_out=any(one.holds_out for one in trained),
+        )
 
-    @property
-    def most_per_process(self) -> int | None:
-        """One, if the plant says so."""
-        tasks = self._tasks_in(self.training_conditions()).values()
-        return 1 if any(task.file.model.one_per_process for task in tasks) else None
-
-    @property
-    def holds_out(self) -> bool:
-        """By `evaluation_start` or `evaluation_snapshots`, in some condition of training."""
-        return any(task.holds_out for task in self._tasks_in(self.training_conditions()).values())
-
-    def rules(self) -> dict[str, Any]:
-        """The duration in periods, unless --max-episode-steps is shorter."""
-        periods = self._as_played(self._task).file.timing.periods
-        return {"truncated_after": min(periods, self.step_limit or periods)}
-
-    def known_reward(self) -> KnownReward:
-        """The summands of `reward` that name only observed signals, actions and constants."""
-        tasks = self._tasks_in(self.training_conditions()).values()
+    def _known_reward(self, tasks: list[Task]) -> KnownReward:
+        """Return the summands of `reward` that name only observed signals, actions and constants."""
         first, *others = (known_reward(task, self.config) for task in tasks)
         if self.config.disturb:
             return replace(first, term=None, obstacle="leave out --disturb, which hides the true signals and actions")
@@ -230,19 +218,39 @@ class TaskFileKind(Kind):
             return replace(first, term=None, obstacle="add the values in which the conditions differ to observe")
         return first
 
-    def store(self, run: Path) -> None:
-        """Keep a copy of the task file, and the hashes of the task's parts."""
-        store_task(run, load_task(self._path), self._tasks_in(self.training_conditions()))
+    def stored_in(self, run: Path) -> StoredEnvironment:
+        """Return the run's copy of the task file, and the hashes of the task's parts."""
+        return _StoredTask(run, self)
 
-    def check_resume(self, run: Path) -> list[str]:
+    def observes_averages(self) -> bool:
+        """Tell whether `observe` names a signal that also has a mean over the period."""
+        file = self._task.file
+        names = {reference.name for formula in file.observe for reference in formula.references}
+        return not names.isdisjoint(file.model.means)
+
+
+class _StoredTask(StoredEnvironment):
+    """What a run keeps of the task that `kind` reads now."""
+
+    def __init__(self, run: Path, kind: TaskFileKind) -> None:
+        super().__init__(run, kind.config)
+        self._kind = kind
+
+    def write(self) -> None:
+        """Keep a copy of the task file, and the hashes of the task's parts."""
+        kind = self._kind
+        store_task(self.run, load_task(kind.path), kind.tasks_in(training_conditions(kind)))
+
+    def check_resume(self) -> list[str]:
         """Refuse a changed task: its returns and stored transitions would be mixed with the old one's."""
-        trained = self.training_conditions()
-        changed = self._changed_parts(run, trained)
+        run = self.run
+        trained = training_conditions(self._kind)
+        changed = self._kind.changed_parts(run, trained)
         if not changed and (before := stored_conditions(run)) and before.keys() != {one.name for one in trained}:
             changed = f"the conditions of training ({', '.join(before)})"
         steps = [
             (limits, _stored_substeps(run, task))
-            for task in self._tasks_in(trained).values()
+            for task in self._kind.tasks_in(trained).values()
             if (limits := task.file.model.step_limits)
         ]
         if not changed and any(limits.fixed and stored not in (None, limits.fixed) for limits, stored in steps):
@@ -254,24 +262,14 @@ class TaskFileKind(Kind):
             return ["the run has stored no solver step: if it had another one, earlier returns are not comparable"]
         return []
 
-    def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
-        """A policy may be tried on another task, but not unawares."""
-        if changed := self._changed_parts(run, self.conditions()):
-            log.warning("--env: this is not the task that the run was trained on: %s changed", changed)
+    def describe_changes(self, trained: EnvironmentConfig) -> str:
+        """Name what differs of the task file, its plant and its series. A policy may still be tried on them."""
+        changed = self._kind.changed_parts(self.run, self._kind.conditions())
+        return f"--env: this is not the task that the run was trained on: {changed} changed" if changed else ""
 
-    def has_failed(self, metrics: Mapping[str, float]) -> bool:
-        """Every episode has the metric `failed`."""
-        return bool(metrics.get(FAILED))
-
-    def observed_means_in(self, transitions_format: int) -> bool:
-        """In format 1, `observe` read the mean of each signal that has one."""
-        file = self._task.file
-        names = {reference.name for formula in file.observe for reference in formula.references}
-        return transitions_format == 1 and not names.isdisjoint(file.model.means)
-
-    def changed_files(self, run: Path) -> bool:
-        """Whether the task file, its plant or its series differ from the run's."""
-        return bool(self._changed_parts(run, self.conditions()))
+    def had_condition(self, condition: Condition, trained: EnvironmentConfig) -> bool:
+        """Compare the run's digests, as the file may have been edited since."""
+        return stored_conditions(self.run).get(condition.name) == self._kind.task_in(condition).digests
 
 
 def _stored_substeps(run: Path, task: Task) -> int | None:

@@ -15,14 +15,15 @@ from hypothesis import strategies as st
 from scripted import ScriptedEnv, vector
 from scripted_episodes import LIVES, MODES, NEXT, SAME, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.environments import Episode, RankSimulators, Step
 from gala_mpi.envs.making import check_environment, make_simulators
+from gala_mpi.envs.rows import LearningRules
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
 
-def steps_of(simulators: Simulators, count: int, action: int = 0) -> list[Step]:
+def steps_of(simulators: RankSimulators, count: int, action: int = 0) -> list[Step]:
     simulators.reset(seed=1)
     return [simulators.step(np.full((simulators.count, 1), action, np.int64)) for _ in range(count)]
 
@@ -32,7 +33,7 @@ def column(steps: list[Step], name: str, row: int = 0) -> list:
 
 
 def test_rows_that_only_reset_are_invalid_under_next_step_reset() -> None:
-    steps = steps_of(Simulators(vector(NEXT, TERMINATES, TRUNCATES)), 8)
+    steps = steps_of(RankSimulators(vector(NEXT, TERMINATES, TRUNCATES)), 8)
     # Three steps and a reset, again and again; two steps and a reset.
     assert column(steps, "valid", 0) == [True, True, True, False, True, True, True, False]
     assert column(steps, "valid", 1) == [True, True, False, True, True, False, True, True]
@@ -41,7 +42,7 @@ def test_rows_that_only_reset_are_invalid_under_next_step_reset() -> None:
 
 
 def test_every_row_is_valid_under_same_step_reset() -> None:
-    steps = steps_of(Simulators(vector(SAME, TERMINATES, TRUNCATES)), 8)
+    steps = steps_of(RankSimulators(vector(SAME, TERMINATES, TRUNCATES)), 8)
     assert all(step.valid.all() for step in steps)
     assert column(steps, "terminated", 0) == [False, False, True, False, False, True, False, False]
     assert column(steps, "truncated", 1) == [False, True] * 4
@@ -49,7 +50,7 @@ def test_every_row_is_valid_under_same_step_reset() -> None:
 
 @MODES
 def test_a_truncated_row_brings_its_final_observation(mode: AutoresetMode) -> None:
-    steps = steps_of(Simulators(vector(mode, TERMINATES, TRUNCATES)), 6)
+    steps = steps_of(RankSimulators(vector(mode, TERMINATES, TRUNCATES)), 6)
     for step in steps:
         finals = [] if step.final_observations is None else step.final_observations.tolist()
         # The episode's second observation, never the next one's first.
@@ -59,7 +60,7 @@ def test_a_truncated_row_brings_its_final_observation(mode: AutoresetMode) -> No
 
 @MODES
 def test_statistics_are_those_of_whole_games(mode: AutoresetMode) -> None:
-    steps = steps_of(Simulators(vector(mode, TERMINATES, TRUNCATES)), 12)
+    steps = steps_of(RankSimulators(vector(mode, TERMINATES, TRUNCATES)), 12)
     ended = [episode for step in steps for episode in step.episodes]
     assert {e for e in ended if e.env_index == 0} == {Episode(0, 7.0, 3)}
     assert {e for e in ended if e.env_index == 1} == {Episode(1, 24.0, 2)}
@@ -70,7 +71,7 @@ def test_statistics_are_those_of_whole_games(mode: AutoresetMode) -> None:
 
 @MODES
 def test_termination_wins_over_truncation(mode: AutoresetMode) -> None:
-    simulators = Simulators(vector(mode, [[(1.0, True, True, 1)]]))
+    simulators = RankSimulators(vector(mode, [[(1.0, True, True, 1)]]))
     step = steps_of(simulators, 1)[0]
     assert step.terminated.tolist() == [True] and step.truncated.tolist() == [False]
     assert step.final_observations is None and step.episodes == [Episode(0, 1.0, 1)]
@@ -78,7 +79,7 @@ def test_termination_wins_over_truncation(mode: AutoresetMode) -> None:
 
 @MODES
 def test_episodic_life_and_clipping_leave_the_recorded_game_whole(mode: AutoresetMode) -> None:
-    simulators = Simulators(vector(mode, LIVES), clip_rewards=True, episodic_life=True)
+    simulators = RankSimulators(vector(mode, LIVES), rules=LearningRules(clip_rewards=True, episodic_life=True))
     steps = steps_of(simulators, 5)
     assert column(steps, "rewards") == [1, -1, 1, 0, 1]
     assert column(steps, "terminated") == [False, True, True, False, True]
@@ -97,13 +98,15 @@ def test_episodic_life_and_clipping_leave_the_recorded_game_whole(mode: Autorese
 def test_a_life_that_is_won_ends_nothing() -> None:
     # Three lives, then four, then three again: one is lost, at the third step.
     script = [[(0.0, False, False, 3), (0.0, False, False, 4), (0.0, False, False, 3), (0.0, True, False, 3)]]
-    steps = steps_of(Simulators(vector(SAME, script), episodic_life=True, fire_after_life=True), 4)
+    steps = steps_of(
+        RankSimulators(vector(SAME, script), rules=LearningRules(episodic_life=True, fire_after_life=True)), 4
+    )
     assert column(steps, "terminated") == [False, False, True, True]
     assert column(steps, "valid") == [True, True, True, False]
 
 
 def test_without_episodic_life_lost_lives_mean_nothing() -> None:
-    steps = steps_of(Simulators(vector(SAME, LIVES)), 5)
+    steps = steps_of(RankSimulators(vector(SAME, LIVES)), 5)
     assert column(steps, "terminated") == [False, False, False, False, True]
     assert column(steps, "rewards") == [5, -7, 2, 0, 3]
 
@@ -111,7 +114,7 @@ def test_without_episodic_life_lost_lives_mean_nothing() -> None:
 @MODES
 def test_fire_is_pressed_after_a_lost_life_and_its_row_is_not_learned_from(mode: AutoresetMode) -> None:
     env = vector(mode, LIVES)
-    simulators = Simulators(env, episodic_life=True, fire_after_life=True)
+    simulators = RankSimulators(env, rules=LearningRules(episodic_life=True, fire_after_life=True))
     steps = steps_of(simulators, 5, action=2)
     task = env.envs[0].unwrapped
     assert isinstance(task, ScriptedEnv)
@@ -130,6 +133,7 @@ class Canned(VectorEnv[Any, Any, Any]):
         self.metadata = {"autoreset_mode": mode}
         self.num_envs = len(steps[0][1])
         self.single_observation_space, self.single_action_space = Box(-1, 1000, (1,)), Discrete(2)
+        self.observation_space = Box(-1, 1000, (self.num_envs, 1))
         self._steps = iter(steps)
 
     def reset(self, *, seed: Any = None, options: Any = None) -> tuple[np.ndarray, dict]:
@@ -142,7 +146,7 @@ class Canned(VectorEnv[Any, Any, Any]):
 
 @pytest.mark.parametrize(("ends", "cut"), [(False, False), (True, False), (False, True), (True, True)])
 def test_a_row_that_only_resets_counts_for_nothing_whatever_it_holds(ends: bool, cut: bool) -> None:
-    simulators = Simulators(
+    simulators = RankSimulators(
         Canned(
             NEXT,
             [
@@ -167,21 +171,23 @@ def test_final_observations_are_those_of_the_truncated_rows_in_order() -> None:
     info = {"final_obs": np.array([[10], [11], [12], [13]], np.float32)}
     flags = [False, True, False, True], [True, True, False, True]
     steps = [([0, 0, 7, 0], [1.0] * 4, flags[1], flags[0], info), ([1] * 4, [1.0] * 4, *flags, info)]
-    both, some = steps_of(Simulators(Canned(SAME, steps)), 2)
+    both, some = steps_of(RankSimulators(Canned(SAME, steps)), 2)
     # Terminated in all that ended: nothing is left to bootstrap.
     assert both.terminated.tolist() == flags[1] and not both.truncated.any() and both.final_observations is None
     # Rows 1 and 3 terminated; row 0 alone was cut.
     assert some.truncated.tolist() == [True, False, False, False] and some.terminated.tolist() == flags[0]
     assert some.final_observations is not None and some.final_observations.tolist() == [[10]]
     cut = ([0] * 4, [1.0] * 4, [False] * 4, [True, False, False, True], info)
-    finals = steps_of(Simulators(Canned(SAME, [cut])), 1)[0].final_observations
+    finals = steps_of(RankSimulators(Canned(SAME, [cut])), 1)[0].final_observations
     assert finals is not None and finals.tolist() == [[10], [13]]
 
 
 def test_a_life_can_be_lost_in_the_first_step_of_all() -> None:
     # Both begin with three lives.
     step = ([1, 1], [0.0, 0.0], [False, False], [False, False], {"lives": np.array([2, 3])})
-    assert steps_of(Simulators(Canned(SAME, [step]), episodic_life=True), 1)[0].terminated.tolist() == [True, False]
+    assert steps_of(RankSimulators(Canned(SAME, [step]), rules=LearningRules(episodic_life=True)), 1)[
+        0
+    ].terminated.tolist() == [True, False]
 
 
 @pytest.mark.parametrize("fire", [False, True])
@@ -211,7 +217,9 @@ def test_the_learner_sees_the_script_and_nothing_else(mode: AutoresetMode, fire:
             before, pressed = lives, lost
         games.append(Episode(0, sum(step[0] for step in game), len(game)))
 
-    simulators = Simulators(vector(mode, script), clip_rewards=True, episodic_life=True, fire_after_life=fire)
+    simulators = RankSimulators(
+        vector(mode, script), rules=LearningRules(clip_rewards=True, episodic_life=True, fire_after_life=fire)
+    )
     steps = steps_of(simulators, 30)
     seen = [
         (
@@ -233,7 +241,7 @@ def test_a_new_start_forgets_the_games_before_it(mode: AutoresetMode) -> None:
     # One life is lost at the second step, the game ends at the third.
     script = [[(1.0, False, False, 2), (2.0, False, False, 1), (4.0, True, False, 1)]]
     for played in (1, 2, 3):
-        simulators = Simulators(vector(mode, script), episodic_life=True, fire_after_life=True)
+        simulators = RankSimulators(vector(mode, script), rules=LearningRules(episodic_life=True, fire_after_life=True))
         steps_of(simulators, played)
         first, second, third = steps_of(simulators, 3)
         # Neither a reset nor FIRE is still due, no life was lost at the start, and the sums begin at nothing.
@@ -432,7 +440,7 @@ def test_known_tasks_pass_the_check() -> None:
 @pytest.mark.parametrize("mode", [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP])
 def test_values_that_are_not_finite_are_refused_by_name(mode: AutoresetMode, name: str) -> None:
     env = vector(mode, LIVES, TRUNCATES)
-    simulators = Simulators(env)
+    simulators = RankSimulators(env)
     reset, step = env.reset, env.step
 
     def broken_reset(**options: Any) -> Any:

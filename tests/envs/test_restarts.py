@@ -17,7 +17,7 @@ from fragile import Fragile
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
 from gala_mpi.envs import restarts
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.instance import Instance, Site, current_instance
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
@@ -233,7 +233,7 @@ def test_an_episode_has_the_last_number_of_each_key(workers, caplog):
 @pytest.mark.parametrize("mode", [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP])
 def test_an_own_vector_gives_the_same_metrics(mode):
     makers = [partial(gymnasium.wrappers.TimeLimit, Fragile(), limit) for limit in (2, 3)]
-    steps = play(Simulators(OwnVectorEnv(SyncVectorEnv(makers, autoreset_mode=mode), KEYS)), 9)
+    steps = play(RankSimulators(OwnVectorEnv(SyncVectorEnv(makers, autoreset_mode=mode), KEYS)), 9)
     episodes = [episode for step in steps for episode in step.episodes]
     assert len(episodes) >= 5
     assert all(one.values == {"is_success": 0, "flow.drag": 2 + one.env_index, "early": 7} for one in episodes)

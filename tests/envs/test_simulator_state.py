@@ -1,4 +1,4 @@
-"""Simulators that were saved and restored go on as those that never stopped."""
+"""RankSimulators that were saved and restored go on as those that never stopped."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scripted import vector
 from scripted_episodes import TERMINATES
 
 from gala_mpi.envs import simulator_state
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import RankSimulators, Step
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.learning.rollout.collector import Collector
@@ -21,11 +21,11 @@ from gala_mpi.settings import EnvironmentConfig
 CLASSIC = ["CartPole-v1", "Acrobot-v1", "MountainCar-v0"]
 
 
-def make(env: str, count: int = 3) -> Simulators:
+def make(env: str, count: int = 3) -> RankSimulators:
     return make_simulators(EnvironmentConfig(env=env, simulators=count), 1)
 
 
-def play(simulators: Simulators, steps: int, seed: int) -> list[Step]:
+def play(simulators: RankSimulators, steps: int, seed: int) -> list[Step]:
     actions = np.random.default_rng(seed).integers(0, simulators.actions.choices, (steps, simulators.count, 1))
     return [simulators.step(row) for row in actions]
 
@@ -88,7 +88,7 @@ def test_a_state_is_a_copy() -> None:
 
 
 def test_what_cannot_be_saved_says_so() -> None:
-    for simulators in (make("ALE/Pong-v5", 1), Simulators(vector(AutoresetMode.NEXT_STEP, TERMINATES))):
+    for simulators in (make("ALE/Pong-v5", 1), RankSimulators(vector(AutoresetMode.NEXT_STEP, TERMINATES))):
         simulators.reset(1)
         assert simulators.state() is None
         with pytest.raises(ValueError, match="state"):

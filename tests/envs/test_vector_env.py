@@ -13,7 +13,7 @@ import pytest
 from gymnasium.spaces import Box, Discrete
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
@@ -77,7 +77,7 @@ def test_steps_are_those_of_gymnasiums_own(env: str) -> None:
 
 
 def test_a_buffer_that_is_used_again_is_copied_at_once() -> None:
-    simulators = Simulators(vector(2))
+    simulators = RankSimulators(vector(2))
     before = simulators.reset(1)
     steps = [simulators.step(np.zeros((2, 1), np.int64)) for _ in range(3)]
     assert before.tolist() == [[0, 0]] * 2 and steps[0].observations.tolist() == [[1, 0]] * 2
@@ -249,7 +249,7 @@ def test_a_value_outside_its_space_is_told_at_once_or_never(step: int, caplog: p
     def gives(number: int, now: int, given: tuple) -> tuple:
         return (np.array([0, 6], np.float32), *given[1:]) if (number, now) == (1, step) else given
 
-    simulators = Simulators(SerialVectorEnv([lambda number=number: Bounded(number, gives) for number in range(2)]))
+    simulators = RankSimulators(SerialVectorEnv([lambda number=number: Bounded(number, gives) for number in range(2)]))
     simulators.reset(1)
     for _ in range(2):
         simulators.step(np.zeros((2, 1), np.int64))
@@ -302,7 +302,7 @@ def test_what_float32_cannot_hold_is_told_as_it_was_given(value: float, said: st
         observation_space = Box(-np.inf, np.inf, (2,), np.float64)
 
     makers = [lambda number=number: Wide(number, changed(0, np.array([0.0, value]))) for number in range(2)]
-    simulators = Simulators(SerialVectorEnv(makers))
+    simulators = RankSimulators(SerialVectorEnv(makers))
     simulators.reset(1)
     simulators.step(np.zeros((2, 1), np.int64))
     with pytest.raises(
@@ -313,7 +313,7 @@ def test_what_float32_cannot_hold_is_told_as_it_was_given(value: float, said: st
 
 @pytest.mark.parametrize(("reward", "refused"), [(1e25, True), (-1e16, True), (1e14, False), (1e39, True)])
 def test_rewards_whose_returns_have_no_square_are_refused(reward: float, refused: bool) -> None:
-    simulators = Simulators(vector(2, gives=changed(1, reward)))
+    simulators = RankSimulators(vector(2, gives=changed(1, reward)))
     simulators.reset(1)
     simulators.step(np.zeros((2, 1), np.int64))
     if refused:

@@ -44,14 +44,16 @@ def preprocessing_settings(config: EnvironmentConfig, stored: str | None) -> dic
     # One of them may register a Pong-v0 of its own.
     for module in config.import_:
         import_named("import", module, module)
-    if (env := current_id(config.env)) is None or stored not in (None, env):
+    if (env := current_id(config.env)) is None or not (stored or env).startswith("ALE/"):
         return {}
     if config.keywords.get("obs_type") == "ram":
         return {}
     if config.env_kwargs:
         remedy = f"use {env} with the Atari options, or prepare the frames in a --wrapper"
         raise ConfigError.because("env_kwargs", f"with them, {config.env} gives raw frames; {remedy}")
-    log.warning("%s runs as %s, with the Atari preprocessing; a --wrapper of your own turns that off", config.env, env)
+    if stored is None:
+        note = "with the Atari preprocessing; a --wrapper of your own turns that off"
+        log.warning("%s runs as %s, %s", config.env, env, note)
     found: dict[str, object] = {"env": env, "workers": 0}
     if config.max_episode_steps is not None:
         frames = config.max_episode_steps * (1 if "NoFrameskip" in config.env else config.frame_skip)

@@ -1,7 +1,7 @@
 """Atari emulators stepped in the calling thread, through ALE's public interface to a single game.
 
 ALE's vector environment converts and resizes every pixel of every screen. This one redoes only those that changed
-(`src/screens.c`), and loads each ROM once. For the same seed and actions both return the same, to the byte.
+(`src/learning/screens.c`), and loads each ROM once. For the same seed and actions both return the same, to the byte.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gymnasium.spaces import Box, Discrete
 from gymnasium.vector import AutoresetMode, VectorEnv
 from gymnasium.vector.utils import batch_space
 
-from gala_mpi import _native
+from gala_mpi import _learning
 from gala_mpi.settings import EnvironmentConfig
 
 Bytes = npt.NDArray[np.uint8]
@@ -63,7 +63,7 @@ class _Emulator:
 
     def _capture(self, age: int) -> None:
         self.ale.getScreen(self._screen)
-        while not _native.to_grey(self._screen, self._palette, self._colours[age], self._greys[age]):
+        while not _learning.to_grey(self._screen, self._palette, self._colours[age], self._greys[age]):
             self._palette[self._screen] = self.ale.getScreenGrayscale()
 
     def reset(self) -> None:
@@ -79,7 +79,7 @@ class _Emulator:
         self._frames_left = self._config.max_frames
         self._screens[:] = self._stack[:] = 0
         self._capture(0)
-        _native.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
+        _learning.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
 
     def step(self, action: ale_py.Action) -> tuple[int, bool, bool]:
         """Repeat an action; the reward, and whether the episode was terminated or truncated."""
@@ -89,11 +89,11 @@ class _Emulator:
             self._frames_left -= 1
             if (terminated := ale.game_over()) or self._frames_left <= 0:
                 # ALE shows the previous observation in place of the screen on which an episode ends.
-                _native.push_frame(self._pooled.copy(), self._greys[1], self._pooled, self._stack)
+                _learning.push_frame(self._pooled.copy(), self._greys[1], self._pooled, self._stack)
                 return reward, terminated, not terminated
             if age < len(self._greys):
                 self._capture(age)
-        _native.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
+        _learning.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
         return reward, False, False
 
 

@@ -78,21 +78,12 @@ class GivenSignals(_Ranges):
 class ShownSignals(_Ranges):
     """The rows that the policy gets, `normalised` or not.
 
-    `rounded_by` names a wrapper that has rounded them to float32. `float32_remedy` is the remedy if the simulator
-    itself may have done so. Either leaves only a constant to see.
+    `rounded_by` names a wrapper that has rounded them to float32, which may leave only a constant to see.
     """
 
-    def __init__(
-        self,
-        observations: Observations,
-        *,
-        normalised: bool,
-        float32_remedy: str = "",
-        rounded_by: str = "",
-    ) -> None:
+    def __init__(self, observations: Observations, *, normalised: bool, rounded_by: str = "") -> None:
         super().__init__(observations)
         self._normalised = normalised
-        self._float32_remedy = float32_remedy
         self._rounded_by = rounded_by
 
     def note(self, rows: Array) -> bool:
@@ -103,11 +94,10 @@ class ShownSignals(_Ranges):
 
     def _judge(self) -> None:
         if self._observations.dtype != np.float64:
-            remedy = self._float32_remedy or AS_FLOAT64
+            remedy = AS_FLOAT64
             if self._rounded_by:
                 remedy = f"keep float64 in the wrapper {self._rounded_by}, or subtract the offset before it"
-            rounded_earlier = bool(self._float32_remedy or self._rounded_by)
-            if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and rounded_earlier:
+            if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and self._rounded_by:
                 offset, span = self._sizes()
                 for at in np.flatnonzero((offset >= LARGE_CONSTANT) & (span == 0))[:1]:
                     name = self._observations.element(self._columns[at])

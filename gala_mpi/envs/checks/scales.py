@@ -21,12 +21,10 @@ WIDE_ACTION = 999
 
 def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
     """Have the first steps warn of a small signal on a large offset that the policy cannot see. Local."""
-    environment, observations = config.environment, simulators.observations
+    observations = simulators.observations
     if has_numbers(observations):
-        remedy = kind_of(environment).float32_remedy
         normalised = config.learner.normalise_observations
-        rounded_by = simulators.chain.rounding
-        signals = ShownSignals(observations, normalised=normalised, float32_remedy=remedy, rounded_by=rounded_by)
+        signals = ShownSignals(observations, normalised=normalised, rounded_by=simulators.chain.rounding)
         simulators.checks.watch_signals(signals)
 
 
@@ -44,7 +42,7 @@ def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
 
 def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:
     """Warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...). Local."""
-    if kind_of(config.environment).scales_inputs:
+    if kind_of(config.environment).traits.preprocessing:
         return
     rows = first.reshape(len(first), -1)
     largest = np.abs(np.array([rows.min(0), rows.max(0)], np.float64)).max(0)

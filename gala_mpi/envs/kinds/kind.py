@@ -1,37 +1,130 @@
-"""What a kind of simulator answers for itself. All methods are local.
+"""The interface of a kind of simulator, such as Gymnasium's environments, solvers or task files.
 
-A subclass needs `claims` and `make`. All else has a default that suits a Gymnasium environment in the rank's process.
+A subclass of `Kind` needs `claims` and `make`. All else has a default that suits a Gymnasium environment in the rank's
+process. Facts are data: `Traits` follow from the settings alone, and `EnvInfo` from the environment's description.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any
 
 import gymnasium
-from gymnasium.vector import VectorEnv
 
-from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Instance, Site, instance_being_made
 from gala_mpi.envs.kinds.wrapping import wrapped
-from gala_mpi.envs.pictures import Shown, rendered_view
+from gala_mpi.envs.multi_agent import MultiAgentEnv
+from gala_mpi.envs.reward_terms import KnownReward
+from gala_mpi.envs.rows import RowVectorEnv
+from gala_mpi.envs.solvers.solver_protocol import Pool
 from gala_mpi.envs.vector_env import SerialVectorEnv
-from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.conditions import Condition, combined
 from gala_mpi.settings.keywords import keyword
 from gala_mpi.settings.limits import SIMULATORS
 
-if TYPE_CHECKING:
-    from gala_mpi.envs.reward_terms import KnownReward
-
 Env = gymnasium.Env[Any, Any]
-Vector = VectorEnv[Any, Any, Any]
 MakeEnv = Callable[[EnvironmentConfig], Env]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Traits:
+    """What is known of an environment from the settings alone, before any file is opened or any module imported.
+
+    Attributes:
+        title: What messages call the environment, such as "an Atari game". A kind with `own_settings` needs it.
+        own_settings: The fields of EnvironmentConfig that no other kind reads.
+        recording_keywords: The keys of --env-kwargs that only keep episodes, and change none.
+        most_simulators: The limit on --simulators.
+        is_costly: Whether a simulator may need a compute node, a licence or minutes to start. Then dry runs and exports
+            make none only to learn its spaces.
+        starts_programs: Whether a simulator may start other programs, which then have to end with the rank.
+        computes_elsewhere: Whether a step only waits for another program, so that a thread can take it while the rank
+            learns. That program must get the reaper's mark when it is started, as a `SolverProcess` does.
+        calls_mpi: Whether a simulator uses the rank's MPI, so that it cannot move into a child process.
+        can_be_remade: Whether a simulator can be closed and made again, after a failure or for an evaluation. If not,
+            a rank has a single simulator for evaluations.
+        restart_advice: What the error of a step adds if --max-env-restarts cannot cover it; None if it can.
+        forgets_episodes: Whether a simulator keeps nothing between episodes. Then a worker whose memory has grown may
+            be replaced.
+        resets_exactly: Whether a reset is known to restore all state and to use its seed. Else evaluations test that.
+        limits_steps: Whether what `Kind.make` returns ends its episodes at --max-episode-steps by itself.
+        declares_conditions: Whether a condition changes the environment's description instead of the options of
+            `Kind.make`, and `Kind.check_condition` ensures that all conditions have the same spaces.
+        failure_metric: The metric that is not zero in an episode which a failure of the plant has ended.
+        preprocessing: How an emulator prepares its frames for the network, in words; empty without an emulator. Such
+            frames need no warning about their scale, are worth all cores, and cannot be stored as transitions.
+        frames_per_step: The emulator's frames in one step; 0 without an emulator.
+        is_bare_solver: Whether nothing in Python lies between the policy and a solver, so that a policy which is
+            exported as C can stand in for the solver library.
+    """
+
+    title: str = ""
+    own_settings: tuple[str, ...] = ()
+    recording_keywords: tuple[str, ...] = ()
+    most_simulators: int = SIMULATORS
+    is_costly: bool = False
+    starts_programs: bool = True
+    computes_elsewhere: bool = False
+    calls_mpi: bool = False
+    can_be_remade: bool = True
+    restart_advice: str | None = None
+    forgets_episodes: bool = False
+    resets_exactly: bool = False
+    limits_steps: bool = False
+    declares_conditions: bool = False
+    failure_metric: str | None = None
+    preprocessing: str = ""
+    frames_per_step: int = 0
+    is_bare_solver: bool = False
+
+    # BEGIN OLD NAMES
+    @property
+    def settings(self) -> tuple[str, ...]:
+        """Old."""
+        return self.own_settings
+
+    # END OLD NAMES
+    def has_failed(self, metrics: Mapping[str, float]) -> bool:
+        """Tell whether the metrics of an episode say that a failure of the plant has ended it."""
+        return self.failure_metric is not None and bool(metrics.get(self.failure_metric))
+
+
+@dataclass(frozen=True, kw_only=True)
+class EnvInfo:
+    """What an environment's description says of it, without any simulator being made.
+
+    Attributes:
+        longest_episode: The most steps that an episode can have; 0 if that is not known.
+        rules: The rules of an episode by name, chosen or the environment's own, for reports.
+        reward_threshold: The return at which the environment counts as solved.
+        known_reward: What a formula says of the reward, in the policy's observations and actions.
+        may_share_state: Whether two simulators in one process may disturb each other, as through global variables.
+        can_use_workers: Whether a simulator may be moved into a worker although the user has not asked for that.
+        most_per_process: How many simulators one process can hold. More get as many workers as they need.
+        evaluation_starts: The number of distinct episodes that a controller can meet in an evaluation, if that is
+            known. Consecutive seeds must then take these starts in turn, and nothing else may be random.
+        holds_out: Whether simulators for evaluation are known to have starts that those for training never have.
+    """
+
+    longest_episode: int = 0
+    rules: Mapping[str, Any] = field(default_factory=dict)
+    reward_threshold: float | None = None
+    known_reward: KnownReward | None = None
+    may_share_state: bool = True
+    can_use_workers: bool = True
+    most_per_process: int | None = None
+    evaluation_starts: int | None = None
+    holds_out: bool = False
+
+    @classmethod
+    def truncated_after(cls, steps: int | None, **facts: Any) -> EnvInfo:
+        """Describe an environment whose only rule is a limit of `steps`, or that has none, with further `facts`."""
+        return cls(longest_episode=int(steps or 0), rules={"truncated_after": steps} if steps else {}, **facts)
 
 
 @dataclass(frozen=True)
@@ -45,6 +138,7 @@ class Group:
         rendered: Whether the rank's first simulator must be able to render.
         restarts: How often each has been rebuilt; empty if none has.
         make_on_all_ranks: Makes a simulator together with the other ranks that share it.
+        one_by_one: Whether the vector must be a `SerialVectorEnv`, as in a worker, although there is another.
     """
 
     numbers: range
@@ -53,6 +147,34 @@ class Group:
     rendered: bool = False
     restarts: Sequence[int] = ()
     make_on_all_ranks: MakeEnv | None = None
+    one_by_one: bool = False
+
+
+class StoredEnvironment:
+    """What the folder `run` keeps of its environment, compared with the one that `config` names now.
+
+    This class keeps nothing beside the run's settings. A kind whose environments lie in files subclasses it.
+    """
+
+    def __init__(self, run: Path, config: EnvironmentConfig) -> None:
+        self.run = run
+        self.config = config
+
+    def write(self) -> None:
+        """Store the environment. Rank 0 calls it at every start that nothing has refused. Raises UsageError."""
+
+    def check_resume(self) -> list[str]:
+        """Return lines for the start of a resume, before that changes anything. Raises ConfigError to refuse it."""
+        return []
+
+    def describe_changes(self, trained: EnvironmentConfig) -> str:
+        """Return a warning if the environment differs from the run's in a way that its `trained` settings hide."""
+        return ""
+
+    def had_condition(self, condition: Condition, trained: EnvironmentConfig) -> bool:
+        """Tell whether the run, which has the `trained` settings, had a condition of this name and content."""
+        stored = combined(trained.condition, ())
+        return any((one.name, one.values) == (condition.name, condition.values) for one in stored)
 
 
 class Kind:
@@ -64,61 +186,76 @@ class Kind:
     def __init__(self, config: EnvironmentConfig) -> None:
         self.config = config
 
-    # Names and settings
-
-    title: ClassVar[str] = ""
-    """What messages call one of its environments, such as "an Atari game". A kind with `settings` needs it."""
-    settings: ClassVar[tuple[str, ...]] = ()
-    """The fields of EnvironmentConfig that no other kind reads."""
-    recording_keywords: ClassVar[tuple[str, ...]] = ()
-    """The keys of --env-kwargs that only keep episodes, and change none."""
-    most_simulators: ClassVar[int] = SIMULATORS
-    """The limit on --simulators."""
-    chooses_algorithm: ClassVar[bool] = False
-    """Whether --algorithm is auto by default. Kinds that were released without it keep their preset's."""
-    evaluates_on_own: ClassVar[bool] = False
-    """Whether --eval-simulators auto means own, where that can be. Kinds that were released without it keep new."""
-
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
-        """Whether the settings name an environment of this kind. It must be quick, and open no file."""
+        """Tell whether the settings name an environment of this kind. It must be quick, and open no file."""
         raise NotImplementedError
 
+    def make(self, options: dict[str, Any]) -> Any:
+        """Make one bare simulator: a Gymnasium environment, or one of PettingZoo's parallel API.
+
+        `options` has --env-kwargs, the condition's changes, and `render_mode` for a video. `current_instance` gives the
+        simulator's seed and folder.
+        """
+        raise NotImplementedError
+
+    @property
+    def traits(self) -> Traits:
+        """What the settings alone say of the environment."""
+        return Traits()
+
+    def describe(self) -> EnvInfo:
+        """Read the environment's description. Call `check` first. Raises ConfigError."""
+        return EnvInfo.truncated_after(self.config.max_episode_steps)
+
     def default_settings(self) -> dict[str, Any]:
-        """Values by setting, which go over a built-in preset, and under the user's flags and preset file.
+        """Return values by setting, which go over a built-in preset, and under the user's flags and preset file.
 
         At this time `config` has only `env`, `env_command` and `wrapper`.
         """
         return {}
 
-    def canonical_settings(self, resumed_env: str | None) -> dict[str, Any]:
-        """Values that replace the user's, such as the usual spelling of `env`. Raises ConfigError.
+    def derive_settings(self, stored_env: str | None) -> dict[str, Any]:
+        """Return values that replace the user's, such as the usual spelling of `env` or the plant's own rate limit.
 
-        `resumed_env` is the name that the run has stored, if one is resumed. They include the `limit_settings`.
+        `stored_env` is the name that a run has stored, if one is resumed or evaluated. If it equals `config.env`, the
+        name is kept. Raises ConfigError.
         """
-        return self.limit_settings()
-
-    def limit_settings(self) -> dict[str, Any]:
-        """`max_action_change` and `initial_action`, if the environment declares them. Raises ConfigError."""
         return {}
-
-    def canonical_name(self, env: str) -> str:
-        """How a run of this kind would have stored the `env` that is given for its evaluation."""
-        return env
-
-    @property
-    def tuned_presets(self) -> tuple[str, ...]:
-        """The built-in presets that were tuned for this environment.
-
-        An algorithm takes the first that is its own. The very first is the default.
-        """
-        return ()
 
     def check(self, *, dry: bool = False) -> None:
         """Raise ConfigError if there is no such environment, or a setting does not fit it.
 
         It is called in every process before `make`, perhaps several times. A `dry` run may lack what only a job has.
         """
+
+    def warnings(self) -> list[str]:
+        """Return warnings on what may not mean what the user expects. A command logs them once."""
+        return []
+
+    def first_lines(self, run: Path, ranks: int, evaluators: int) -> list[str]:
+        """Return lines for the start of a run's output. Of its learning `ranks`, the first `evaluators` evaluate."""
+        return []
+
+    def stored_in(self, run: Path) -> StoredEnvironment:
+        """Return what the folder of a run keeps of this environment."""
+        return StoredEnvironment(run, self.config)
+
+    def conditions(self) -> list[Condition]:
+        """Return the conditions of training, at least one, and then the unseen ones. Raises ConfigError."""
+        return combined(self.config.condition, self.config.unseen_condition)
+
+    def check_condition(self, condition: Condition) -> None:
+        """Raise ConfigError if the condition's changes cannot apply."""
+        for key in condition.values:
+            if not key.isidentifier():
+                raise condition.refusal(f"{key!r} is no name of an argument; write {condition.name}:key=value")
+
+    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+        """Return settings whose episodes last `steps`, unless the simulator ends them. Raises ValueError."""
+        if not self.traits.can_be_remade:
+            raise ValueError("the simulator cannot be made again")
+        return replace(self.config, max_episode_steps=steps)
 
     def verify(self, instance: Instance) -> list[str]:
         """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
@@ -127,280 +264,71 @@ class Kind:
         """
         return []
 
-    def check_ranks(self) -> None:
-        """Raise ConfigError if a simulator cannot run on --ranks-per-simulator ranks."""
-        if (ranks := self.config.ranks_per_simulator) > 1:
-            raise ConfigError("ranks_per_simulator", ranks, f"1 for {self.config.env}: it takes no MPI communicator")
-
-    def check_transitions(self) -> None:
-        """Raise ConfigError if its transitions cannot be stored."""
-
-    def warn_of_settings(self) -> None:
-        """Log what may not mean what the user expects. It is called once for each command."""
-
-    # Operating conditions
-
-    knows_spaces: ClassVar[bool] = False
-    """Whether `check_condition` also ensures that a condition has the spaces of the others."""
-
-    def conditions(self) -> list[Condition]:
-        """Those of training, of which there is at least one, and then the unseen ones. Raises ConfigError."""
-        return combined(self.config.condition, self.config.unseen_condition)
-
-    def training_conditions(self) -> list[Condition]:
-        """The first of `conditions`."""
-        return [one for one in self.conditions() if not one.unseen]
-
-    def condition_of(self, instance: Instance) -> Condition:
-        """The condition that a simulator has."""
-        trained = self.training_conditions()
-        return trained[0 if instance.evaluation else instance.index % len(trained)]
-
-    def check_condition(self, condition: Condition) -> None:
-        """Raise ConfigError if the condition's changes cannot apply."""
-        for key in condition.values:
-            if not key.isidentifier():
-                raise condition.refusal(f"{key!r} is no name of an argument; write {condition.name}:key=value")
-
-    def was_trained_in(self, condition: Condition, run: Path, trained: EnvironmentConfig) -> bool:
-        """Whether a run with the `trained` settings had a condition of this name and content."""
-        had = combined(trained.condition, ())
-        return any((one.name, one.values) == (condition.name, condition.values) for one in had)
-
-    # Making
-
-    def make(self, options: dict[str, Any]) -> Any:
-        """One bare simulator: a Gymnasium environment, or one of PettingZoo's parallel API.
-
-        `options` has --env-kwargs, and `render_mode` for a video. `current_instance` gives its seed and folder.
-        """
-        raise NotImplementedError
-
-    def make_one(self, **given: Any) -> Env:
-        """One simulator with its step limit and its wrappers. It is `given` these options beside --env-kwargs."""
-        limit = self.step_limit
-        env = self.make(self.options_of(instance_being_made()) | given)
-        if limit is not None and isinstance(env, gymnasium.Env):
-            env = gymnasium.wrappers.TimeLimit(env, limit)
-        return wrapped(env, self.config, limit)
-
-    def options_of(self, instance: Instance) -> dict[str, Any]:
-        """The values of --env-kwargs and of the instance's condition, with the placeholders filled in for it."""
-        texts = (*self.config.env_kwargs, *self.condition_of(instance).changes)
-        return dict(keyword(text, instance) for text in texts)
+    def make_vector(self, group: Group) -> RowVectorEnv:
+        """Make the simulators of a group as one vector environment."""
+        return make_serial_vector(self, group)
 
     def starting(self, instances: Iterable[Instance]) -> contextlib.AbstractContextManager[None]:
-        """A block within which these instances are made in turn. On entry a kind may start them all at once."""
+        """Return a block within which these instances are made in turn. On entry it may start them all at once."""
         return contextlib.nullcontext()
 
     @property
-    def starts_anywhere(self) -> bool:
-        """Whether a dry run or an export may make a simulator, on a login node too, only to learn its spaces."""
-        return True
-
-    @property
-    def starts_programs(self) -> bool:
-        """Whether a simulator may start other programs, which then have to end with the rank."""
-        return True
-
-    def after_close(self, clean_up: Callable[[], object]) -> None:
-        """Call `clean_up` as soon as the simulators, which have just been closed, need their folders no more."""
-        clean_up()
-
-    # Stepping side by side
-
-    vector_class: ClassVar[type[SerialVectorEnv]] = SerialVectorEnv
-    """Steps the simulators of one process. A subclass may overlap their calls."""
-
-    def vector(self, group: Group) -> Vector:
-        """The vector environment of a group that steps in the rank's own process."""
-        return self.serial_vector(group)
-
-    def serial_vector(self, group: Group) -> SerialVectorEnv:
-        """The simulators of a group, each made by `make_one`. A worker always uses this."""
-        makers = [partial(self.make_one)] * len(group.numbers)
-        if group.rendered and group.numbers.start == 0:
-            makers[0] = partial(self.make_one, render_mode="rgb_array")
-        vector = self.vector_class(
-            makers,
-            group.numbers.start,
-            site=group.site,
-            keys=self.config.log_info,
-            tolerant=self.config.max_env_restarts != 0 and self.can_be_remade,
-            restarts=group.restarts,
-        )
-        vector.reports_failed_resets = True
-        return vector
-
-    def learning_rules(self, vector: Vector) -> dict[str, Any]:
-        """Keywords for `Simulators`, by which the learner sees other rewards or ends than `vector` gives."""
-        return {}
-
-    @property
-    def most_per_process(self) -> int | None:
-        """How many simulators one process can hold, if that is limited. More get as many workers as they need."""
+    def pool(self) -> Pool | None:
+        """The MPI ranks that the job's launcher has started for this rank's simulators, if there are any."""
         return None
 
-    @property
-    def computes_elsewhere(self) -> bool:
-        """Whether a step only waits for another program, so that a thread can take it while the rank learns.
+    # BEGIN OLD NAMES
+    def __getattr__(self, name: str) -> Any:
+        from gala_mpi.envs.kinds.old_names import old_member
 
-        Such a program must get the reaper's mark when it is started, as a `SolverProcess` does.
-        """
-        return False
+        return old_member(self, name)
 
-    @property
-    def calls_mpi(self) -> bool:
-        """Whether a simulator uses the rank's MPI, so that it cannot move into a child process."""
-        return False
+    # END OLD NAMES
 
-    def network_threads(self, cores: int) -> int:
-        """How many of the rank's cores torch should use."""
-        # The threads of a network for flat observations wait for each other longer than they compute.
-        return 1
 
-    # Restarts and evaluations
+def training_conditions(kind: Kind) -> list[Condition]:
+    """Return the conditions that training uses."""
+    return [one for one in kind.conditions() if not one.unseen]
 
-    @property
-    def can_be_remade(self) -> bool:
-        """Whether a simulator can be closed and made again: after a failure, or for the next policy to evaluate."""
-        return True
 
-    forgets_episodes: ClassVar[bool] = False
-    """Whether a simulator keeps nothing between episodes, so that a worker whose memory has grown may be replaced."""
+def instance_condition(kind: Kind, instance: Instance) -> Condition:
+    """Return the condition of a simulator. Those for training take them in turn, and all others have the first."""
+    trained = training_conditions(kind)
+    return trained[0 if instance.evaluation else instance.index % len(trained)]
 
-    @property
-    def restart_advice(self) -> str | None:
-        """What the error of a step adds if --max-env-restarts cannot cover it; None if it can."""
-        return None
 
-    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
-        """Settings whose episodes last so many steps, unless the simulator ends them. Raises ValueError."""
-        if not self.can_be_remade:
-            raise ValueError("the simulator cannot be made again")
-        return replace(self.config, max_episode_steps=steps)
+def instance_options(kind: Kind, instance: Instance) -> dict[str, Any]:
+    """Return the values of --env-kwargs and of a simulator's condition, with the placeholders filled in for it."""
+    changes = () if kind.traits.declares_conditions else instance_condition(kind, instance).changes
+    return dict(keyword(text, instance) for text in (*kind.config.env_kwargs, *changes))
 
-    @property
-    def resets_exactly(self) -> bool:
-        """Whether a reset is known to restore all state and to use its seed. If not, evaluations test that."""
-        return False
 
-    @property
-    def may_share_state(self) -> bool:
-        """Whether two simulators in one process may disturb each other, as through a library's global variables."""
-        return True
+def make_wrapped(kind: Kind, **given: Any) -> Env:
+    """Make one simulator with its step limit and its wrappers. It is `given` these options beside --env-kwargs."""
+    limit = kind.config.max_episode_steps
+    options = instance_options(kind, instance_being_made()) | given
+    env = kind.make(options)
+    if isinstance(env, MultiAgentEnv):
+        return env
+    if limit is not None and not kind.traits.limits_steps and isinstance(env, gymnasium.Env):
+        env = gymnasium.wrappers.TimeLimit(env, limit)
+    return wrapped(env, kind.config, limit or options.get("max_episode_steps"))
 
-    @property
-    def obstacle_to_workers(self) -> str:
-        """Why a simulator cannot be moved into a worker unasked, as a clause; empty if it can."""
-        return "it cannot leave the process" if self.calls_mpi else ""
 
-    @property
-    def evaluation_simulators(self) -> int | None:
-        """How many simulators a rank has for evaluations, unless it is as many as for training."""
-        return None
-
-    @property
-    def evaluation_starts(self) -> int | None:
-        """The number of distinct episodes that a controller can meet in an evaluation, if that is known.
-
-        Consecutive seeds must then take these starts in turn, and nothing else may be random.
-        """
-        return None
-
-    @property
-    def holds_out(self) -> bool:
-        """Whether it is known that simulators for evaluation play starts which those for training never have."""
-        return False
-
-    def reserve_for_evaluation(self, evaluators: int) -> None:
-        """Prepare for so many of the first ranks to evaluate, before any simulator is made. Raises ConfigError."""
-
-    # Descriptions
-
-    @property
-    def step_limit(self) -> int | None:
-        """The steps after which an episode is truncated; None leaves that to the simulator."""
-        return self.config.max_episode_steps
-
-    def rules(self) -> dict[str, Any]:
-        """The rules of an episode by name, chosen or the environment's own, for reports. Call it after `check`."""
-        return {"truncated_after": self.step_limit} if self.step_limit else {}
-
-    def longest_episode(self) -> int:
-        """The most steps that the rules allow, or 0 if that is not known."""
-        return int(self.rules().get("truncated_after", 0))
-
-    def reward_threshold(self) -> float | None:
-        """The return at which the environment counts as solved, if it has one."""
-        return None
-
-    def known_reward(self) -> KnownReward | None:
-        """What a formula says of the reward, in the policy's observations and actions; None without a formula."""
-        return None
-
-    def first_lines(self, run: Path, ranks: int, evaluators: int) -> list[str]:
-        """Lines for the start of a run's output. Of its learning `ranks`, the first `evaluators` also evaluate."""
-        return []
-
-    def work_of(self, steps: int) -> tuple[int, str]:
-        """So many agent steps in the unit that is usual for the environment, and that unit's plural."""
-        return steps, "steps"
-
-    def view(self, simulators: Simulators) -> Shown:
-        """Pictures of the first of one group of `rendered` simulators."""
-        return rendered_view(simulators)
-
-    def outside_processes(self, site: Site) -> list[int]:
-        """The processes of this node that serve the rank's simulators, but do not descend from the rank."""
-        return []
-
-    @property
-    def scales_inputs(self) -> bool:
-        """Whether its observations are prepared for the network, so that their scale needs no warning."""
-        return False
-
-    @property
-    def float32_remedy(self) -> str:
-        """How to get observations in float64, if they are rounded before they reach Python; else empty."""
-        return ""
-
-    # What a run stores
-
-    def store(self, run: Path) -> None:
-        """Write what the run keeps of the environment into its folder. Raises UsageError.
-
-        Rank 0 calls it at every start, once nothing can refuse that start any more.
-        """
-
-    def check_resume(self, run: Path) -> list[str]:
-        """Compare the environment with what `store` has written, before a resume or its dry run changes anything.
-
-        Returns lines for the start of the output. Raises ConfigError if the run cannot continue.
-        """
-        return []
-
-    def warn_of_changes(self, run: Path, trained: EnvironmentConfig) -> None:
-        """Log how the environment differs from the one that a run was `trained` on, before its policy plays in it."""
-
-    def has_failed(self, metrics: Mapping[str, float]) -> bool:
-        """Whether the metrics of an episode say that a failure of the plant has ended it."""
-        return False
-
-    def changed_files(self, run: Path) -> bool:
-        """Whether files that the settings name differ from the run's, so that returns are not those of its task."""
-        return False
-
-    def observed_means_in(self, transitions_format: int) -> bool:
-        """Whether transitions of this format hold means over a period where its end is observed now."""
-        return False
-
-    # Export
-
-    def export_notes(self) -> list[str]:
-        """What the user of an exported policy must know to feed it."""
-        return []
-
-    def c_macros(self) -> Mapping[str, int]:
-        """Macros that a policy exported as C defines for this environment, in place of their defaults."""
-        return {}
+def make_serial_vector(
+    kind: Kind, group: Group, vector_class: type[SerialVectorEnv] = SerialVectorEnv
+) -> SerialVectorEnv:
+    """Make the simulators of a group by `make_wrapped`, to step one after the other in this process."""
+    makers = [partial(make_wrapped, kind)] * len(group.numbers)
+    if group.rendered and group.numbers.start == 0:
+        makers[0] = partial(make_wrapped, kind, render_mode="rgb_array")
+    vector = vector_class(
+        makers,
+        group.numbers.start,
+        site=group.site,
+        keys=kind.config.log_info,
+        tolerant=kind.config.max_env_restarts != 0 and kind.traits.can_be_remade,
+        restarts=group.restarts,
+    )
+    vector.reports_failed_resets = True
+    return vector

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import gymnasium
 
 from gala_mpi.envs.kinds.gymnasium import Gymnasium
+from gala_mpi.envs.kinds.kind import EnvInfo, Traits
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.errors import ConfigError
 from gala_mpi.files import first_line
@@ -22,18 +24,21 @@ STICKY_ACTIONS = 0.1
 class MinAtar(Gymnasium):
     """The ids that begin with MinAtar/."""
 
-    may_share_state = False
-
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
         """Whether the id is one of MinAtar's."""
         return config.env.startswith(PREFIX)
 
     @property
-    def tuned_presets(self) -> tuple[str, ...]:
-        """A wrapper may give observations of several parts, which the centred gradients of `atari` do not serve."""
-        general = ("gala-atari", "minatar-long")
-        return general if self.config.wrapper else ("atari", *general)
+    def traits(self) -> Traits:
+        """The games start no programs."""
+        return replace(super().traits, starts_programs=False)
+
+    def describe(self) -> EnvInfo:
+        """Add the probability of a repeated action to the rules."""
+        info = super().describe()
+        sticky_actions = self.config.keywords.get("sticky_action_prob", STICKY_ACTIONS)
+        return replace(info, rules={**info.rules, "sticky_actions": sticky_actions}, may_share_state=False)
 
     def check(self, *, dry: bool = False) -> None:
         """Register the ids first: MinAtar does not do so by itself."""
@@ -52,19 +57,8 @@ class MinAtar(Gymnasium):
         adapt_resets(env)
         return _ForgetsTheLastAction(env)
 
-    @property
-    def starts_programs(self) -> bool:
-        """The games start none."""
-        return False
-
-    @property
-    def step_limit(self) -> int:
-        """There always is one."""
-        return self.config.max_episode_steps or STEP_LIMIT
-
-    def rules(self) -> dict[str, Any]:
-        """The step limit, and the probability of a repeated action."""
-        return super().rules() | {"sticky_actions": self.config.keywords.get("sticky_action_prob", STICKY_ACTIONS)}
+    def _with_step_limit(self, options: dict[str, Any]) -> dict[str, Any]:
+        return options | {"max_episode_steps": self.config.max_episode_steps or STEP_LIMIT}
 
 
 class _ForgetsTheLastAction(gymnasium.Wrapper[Any, Any, Any, Any]):

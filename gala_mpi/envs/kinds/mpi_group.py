@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from gala_mpi.envs.kinds.gymnasium import Gymnasium
-from gala_mpi.envs.kinds.kind import Group, Vector
+from gala_mpi.envs.kinds.kind import Group, Traits, make_serial_vector, make_wrapped
+from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
@@ -22,28 +24,26 @@ class MpiGroup(Gymnasium):
         """Whether a simulator has several ranks."""
         return config.ranks_per_simulator > 1
 
-    def check_ranks(self) -> None:
-        """Any number serves, but only in the ranks' own processes."""
+    @property
+    def traits(self) -> Traits:
+        """Its simulators are never rebuilt: after an exception on one rank the others may wait within MPI for ever."""
+        advice = "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"
+        return replace(super().traits, calls_mpi=True, restart_advice=advice)
+
+    def check(self, *, dry: bool = False) -> None:
+        """Also refuse workers."""
         if self.config.workers:
             allowed = "0 with --ranks-per-simulator: worker processes cannot use MPI"
             raise ConfigError("workers", self.config.workers, allowed)
+        super().check(dry=dry)
 
-    def vector(self, group: Group) -> Vector:
-        """Simulators that are never rebuilt: after an exception on one rank the others may wait within MPI for ever."""
+    def make_vector(self, group: Group) -> RowVectorEnv:
+        """Make the simulators together with their other ranks."""
         if group.rendered:
-            return self.serial_vector(group)
-        make = partial(group.make_on_all_ranks, self.config) if group.make_on_all_ranks else partial(self.make_one)
+            return make_serial_vector(self, group)
+        shared = group.make_on_all_ranks
+        make = partial(shared, self.config) if shared else partial(make_wrapped, self)
         makers = [make] * len(group.numbers)
         vector = SerialVectorEnv(makers, group.numbers.start, site=group.site, keys=self.config.log_info)
         vector.reports_failed_resets = self.config.simulators == 1
         return vector
-
-    @property
-    def calls_mpi(self) -> bool:
-        """Its ranks talk through the communicator."""
-        return True
-
-    @property
-    def restart_advice(self) -> str:
-        """See `vector`."""
-        return "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"

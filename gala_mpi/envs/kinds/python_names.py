@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import functools
 import importlib.util
@@ -93,19 +94,12 @@ def _factory(env: str) -> Any:
     return found if callable(found) else None
 
 
-def spec_of(env: str) -> EnvSpec:
-    """Gymnasium's record of `env`, after `check_name`. That of a class or function holds only the entry point."""
-    factory = _factory(env)
-    return gymnasium.spec(env.rpartition(":")[2]) if factory is None else EnvSpec("Unregistered", factory)
-
-
-def reward_threshold(env: str) -> float | None:
-    """The return at which `env` counts as solved, if it is registered with one."""
-    try:
-        threshold = spec_of(env).reward_threshold
-    except gymnasium.error.Error:
-        return None
-    return None if threshold is None else float(threshold)
+def find_spec(env: str) -> EnvSpec:
+    """Return Gymnasium's record of `env`, after `check_name`. That of a callable has only the entry point."""
+    if (factory := _factory(env)) is None:
+        with contextlib.suppress(gymnasium.error.Error):
+            return gymnasium.spec(env.rpartition(":")[2])
+    return EnvSpec("Unregistered", factory)
 
 
 def make_named(env: str, options: dict[str, Any]) -> Any:

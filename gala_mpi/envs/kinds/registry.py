@@ -1,13 +1,15 @@
-"""The registry of kinds of simulator. Local."""
+"""The registry of kinds of simulator.
+
+It lists them by name, as Gymnasium does its entry points, so that a kind may lie in any package and is loaded late.
+"""
 
 from __future__ import annotations
 
 import functools
 import pkgutil
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
-from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.kinds.kind import Kind, Traits
 from gala_mpi.settings import EnvironmentConfig
 
 # Subclasses of `Kind`. The first that claims the settings serves them, and the last claims all.
@@ -20,7 +22,6 @@ KINDS = [
     "gala_mpi.envs.kinds.mpi_group:MpiGroup",
     "gala_mpi.envs.kinds.gymnasium:Gymnasium",
 ]
-NAMING_SETTINGS = ("env", "env_command", "wrapper")
 
 
 @functools.cache
@@ -30,16 +31,18 @@ def _load(name: str) -> type[Kind]:
 
 
 def kind_of(config: EnvironmentConfig) -> Kind:
-    """The kind of the environment that the settings name."""
+    """Return the kind of the environment that the settings name."""
     return next(kind(config) for kind in map(_load, KINDS) if kind.claims(config))
 
 
-def kind_named_by(values: Mapping[str, Any]) -> Kind:
-    """The kind that some values by setting name, while the others are still to be chosen. Raises ConfigError."""
-    return kind_of(EnvironmentConfig(**{name: values[name] for name in NAMING_SETTINGS if name in values}))
+def canonical_name(env: str, stored_env: str) -> str:
+    """Return how a run that has stored the name `stored_env` would have stored `env`. Raises ConfigError."""
+    return str(kind_of(EnvironmentConfig(env)).derive_settings(stored_env).get("env", env))
 
 
-def other_kinds(config: EnvironmentConfig) -> Iterator[type[Kind]]:
-    """The kinds whose own `settings` mean nothing to this environment."""
+def other_kinds(config: EnvironmentConfig) -> Iterator[Traits]:
+    """Yield the traits of the kinds whose `own_settings` mean nothing to this environment."""
     own = kind_of(config)
-    return (kind for kind in map(_load, KINDS) if kind.settings and not isinstance(own, kind))
+    for kind in map(_load, KINDS):
+        if not isinstance(own, kind) and (traits := kind(config).traits).own_settings:
+            yield traits

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
-from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, quoted
+from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, quoted, writers_in
 from gala_mpi.envs.solvers.solver_protocol import WELCOME, Answer, Kind, SolverError, answer_in, message, silence
 from gala_mpi.errors import ConfigError
 from gala_mpi.legacy import solver_protocol_1 as protocol_1
@@ -61,6 +61,8 @@ class RankPool:
 
         Local, but all learners must do it alike. Raises ConfigError.
         """
+        if not evaluators:
+            return
         training, total = self._learners * simulators, len(self._all)
         size, rest = divmod(total, instances := training + evaluators)
         if protocol_1.needs_equal_shares(self._version, self._learners):
@@ -113,6 +115,11 @@ class RankPool:
         """The size of the instances that have been taken."""
         return max((len(one.ranks) for one in self._instances.values()), default=0)
 
+    def local_processes(self) -> list[int]:
+        """Return the ids of this node's processes whose output goes into the folder of an instance for training."""
+        instances = [instance for number, instance in list(self._instances.items()) if number != RESERVED]
+        return writers_in({instance.folder.resolve() for instance in instances if instance.folder})
+
     def post(self, ranks: list[int], sent: bytes) -> None:
         """Begin to send a message to each of these ranks."""
         with self._lock:
@@ -163,15 +170,15 @@ class SolverRanks:
         self.name = f"world rank {ranks[0]}" if len(ranks) == 1 else f"world ranks {ranks[0]} to {ranks[-1]}"
         self.taken, self.idle, self.timeout_s = False, True, 0.0
         self._spaces: Answer | None = None
-        self._folder: Path | None = None
+        self.folder: Path | None = None
         self._greeting, self._last_sender = False, 0
         self._failure = "has not answered"
 
     def greet(self, index: int, seed: int, folder: bytes) -> None:
         """Tell the instance which it is, the first time."""
-        if self._folder is None:
-            self._folder, self._greeting = Path(os.fsdecode(folder)), True
-            logs = [log_of(self._folder, rank) for rank in range(len(self.ranks))]
+        if self.folder is None:
+            self.folder, self._greeting = Path(os.fsdecode(folder)), True
+            logs = [log_of(self.folder, rank) for rank in range(len(self.ranks))]
             self._pool.after_close.append(LogLimit(logs).close)
             identity = WELCOME.pack(index, seed, self._first, len(self.ranks))
             self.send(message(Kind.WELCOME, identity + folder))
@@ -187,7 +194,7 @@ class SolverRanks:
 
     def last_words(self) -> str:
         """The end of the log of the rank that has sent the last message, as a clause to append to an error."""
-        return quoted(log_of(self._folder, self._last_sender)) if self._folder else ""
+        return quoted(log_of(self.folder, self._last_sender)) if self.folder else ""
 
     def send(self, message: bytes) -> None:
         """Begin to send a request to all ranks."""

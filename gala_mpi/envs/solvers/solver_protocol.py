@@ -106,6 +106,9 @@ class Pool(Protocol):
     def ranks_of_each(self) -> int:
         """The size of the instances that have been taken."""
 
+    def local_processes(self) -> list[int]:
+        """Return the ids of those that run on this node. They are the launcher's children, and not the learner's."""
+
 
 def message(kind: Kind, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
     """A message with its header."""

@@ -22,7 +22,6 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
-from gymnasium.vector import AutoresetMode
 
 from gala_mpi import output
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
@@ -92,7 +91,6 @@ class WorkerVectorEnv(RowVectorEnv):
         self.tolerant = tolerant
         self._replaces_grown = replaces_grown
         self._trial_limit_s = trial_limit_s
-        self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
         edges = np.linspace(numbers.start, numbers.stop, min(workers, len(numbers)) + 1).astype(int).tolist()
         self._memory_fd = os.memfd_create("simulators")
         self._free_memory = weakref.finalize(self, os.close, self._memory_fd)
