@@ -54,6 +54,7 @@ decide() {
         # A signal that came meanwhile outdates the answer.
         [[ "$signals" == "$warned,$ended" ]] || continue
         [[ "$answer" != *"retry:do "* ]] || break
+        [[ "$answer" != *"retry:refuse "* ]] || refuse "${answer#*retry:refuse }"
         ((++failures < 5)) || refuse "the retry policy cannot run (${answer##*$'\n'}): check jobs/env.sh, and that" \
             "python is the one that has gala-mpi; then submit again with GALA_MPI_OUT=${folder:-$out}"
         pause "$failures"
@@ -82,7 +83,7 @@ call_policy() {
     known+=("held_s=$held_s" "most_idle=${most_idle:-}" "most_held=${most_held:-}" "dead_node_s=${dead_node_s:-}")
     if may_be_ours; then known+=(ours=1); fi
     if by_open_mpi; then known+=(open_mpi=1); fi
-    python -P -m gala_mpi.train.jobs.decide 1 "${known[@]}" "job_state=$(fact JobState)" "job_reason=$(fact Reason)" \
+    python -P -m gala_mpi.train.jobs.retry 2 "${known[@]}" "job_state=$(fact JobState)" "job_reason=$(fact Reason)" \
         "job_restarts=$(fact Restarts)" "preempted=$(fact PreemptTime)" < /dev/null
 }
 

@@ -1,1 +1,1 @@
-"""The job templates: `command` writes them, `retry` is their retry policy, and `decide` is how they call it."""
+"""The job templates: `command` writes them, and they ask `retry` when to start, wait, requeue or give up."""

@@ -1,21 +1,36 @@
 """The retry policy of the job templates: when a job starts its ranks, waits, requeues or gives up.
 
 It only decides. jobs/retry.sh observes and acts, because the scheduler's commands and signals exist on the host, while
-this package may be in a container. Local, without I/O.
+this package may be in a container. For each decision the script calls
+
+    python -m gala_mpi.train.jobs.retry VERSION NAME=VALUE ...
+
+The names are the fields of `Observation` and `State`; an empty value means the default. The answer has the lines
+`retry:set NAME=VALUE`, `retry:say TEXT` and last `retry:do ACTION`, or only `retry:refuse TEXT`. The prefix sets them
+apart from a container's banner. No file or variable is read, as a container may see neither, and a call can be
+repeated.
 """
 
 from __future__ import annotations
 
+import os
 import signal
-from dataclasses import dataclass
+import sys
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, fields
 from enum import StrEnum, auto
+from typing import Any
 
-from gala_mpi.exit_codes import EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
+from gala_mpi.commands import OTHER_SCRIPTS
+from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 from gala_mpi.units import count_of
 
+# Raise this, here and in jobs/retry.sh, when a name or its meaning changes. Users must then update their scripts.
+VERSION = "2"
 HELD_POLL_S = 30
 # Ranks may outlive their launcher.
-LINGER_POLL_S, LINGER_S = 5, 60
+LINGER_POLL_S = 5
+LINGER_S = 60
 # A shell's exit codes for a command that it cannot run or find.
 NO_COMMAND = (126, 127)
 
@@ -42,13 +57,14 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True)
 class Observation:
-    """What the job script sees now. Copied templates send these fields by name: never rename or remove one."""
+    """What the job script sees now. It sends these fields by name."""
 
     out: str = ""
     scheduler: str = "slurm"
     restarts: int = 0
     ours: bool = False  # this job, or one that it continues, may have begun the run
     open_mpi: bool = False  # Open MPI's own launcher starts the ranks
+    ends_all: bool = False  # the launcher ends all ranks when one fails, as beside an MPI solver
     warned: bool = False  # of the time limit
     ended: bool = False  # SIGTERM or SIGINT has reached the script
     launched: int = 0  # the launcher's exit code
@@ -57,6 +73,7 @@ class Observation:
     run_code: int | None = None
     run_segment: int | None = None
     run_steps: int = 0
+    run_signal: int = 0  # that stopped the run
     run_state: str = ""
     # From `scontrol show job`, if it answers.
     job_state: str = ""
@@ -68,9 +85,6 @@ class Observation:
     most_idle: int = 3
     most_held: int = 20
     dead_node_s: int = 330  # Slurm notices a dead node within 300 s, PBS within 310 s
-    # Scripts of 0.3.0 send neither.
-    ends_all: bool = False  # the launcher ends all ranks when one fails, as beside an MPI solver
-    run_signal: int = 0  # that stopped the run, from `gala-mpi status`
 
     @property
     def signalled(self) -> bool:
@@ -112,11 +126,12 @@ class State:
     code: int = EXIT_OK
 
 
-class Policy:
+class RetryPolicy:
     """One decision. `decide` updates `state`, and leaves lines for the job's log in `messages`."""
 
-    def __init__(self, state: State, seen: Observation) -> None:
-        self.state, self.seen = state, seen
+    def __init__(self, state: State, observed: Observation) -> None:
+        self.state = state
+        self.observed = observed
         self.messages: list[str] = []
 
     def decide(self) -> Action:
@@ -133,61 +148,67 @@ class Policy:
 
     def _survey(self) -> Action:
         """A run that had finished before this job is to train on, with the job's larger budget."""
-        state, seen = self.state, self.seen
-        if seen.run_finished:
-            state.older = f"{state.older}|{seen.run_segment} {seen.out}".removeprefix("|")
+        state = self.state
+        observed = self.observed
+        if observed.run_finished:
+            state.older = f"{state.older}|{observed.run_segment} {observed.out}".removeprefix("|")
         return Action.RETURN
 
     def _before_launch(self) -> Action:
-        state, seen = self.state, self.seen
-        state.steps_before = seen.run_steps
-        if seen.run_finished and seen.ours and f"|{seen.run_segment} {seen.out}|" not in f"|{state.older}|":
-            self.messages.append(f"{seen.out}: has ended already")
-            state.code = seen.run_code or EXIT_OK
+        state = self.state
+        observed = self.observed
+        state.steps_before = observed.run_steps
+        if observed.run_finished and observed.ours and f"|{observed.run_segment} {observed.out}|" not in f"|{state.older}|":
+            self.messages.append(f"{observed.out}: has ended already")
+            state.code = observed.run_code or EXIT_OK
             return Action.RETURN
-        if seen.run_code == EXIT_HELD:
+        if observed.run_code == EXIT_HELD:
             return self._wait_for_holder()
-        if seen.signalled:
+        if observed.signalled:
             return self._finish(EXIT_STOPPED)
-        state.phase, state.segment_before, state.lingered_s = Phase.LAUNCHED, seen.run_segment, 0
+        state.phase = Phase.LAUNCHED
+        state.segment_before = observed.run_segment
+        state.lingered_s = 0
         return Action.START
 
     def _after_launch(self) -> Action:
         """The run's record outranks the launcher, which may return 0 after a signal, or 137 for one killed rank."""
-        state, seen = self.state, self.seen
-        if seen.run_code is None or seen.run_segment == state.segment_before:
+        state = self.state
+        observed = self.observed
+        if observed.run_code is None or observed.run_segment == state.segment_before:
             return self._never_began()
-        if seen.run_code == EXIT_HELD and state.lingered_s < LINGER_S:
+        if observed.run_code == EXIT_HELD and state.lingered_s < LINGER_S:
             state.lingered_s += LINGER_POLL_S
             return self._wait(LINGER_POLL_S, Phase.LAUNCHED)
-        code, killed = seen.run_code, seen.run_state == "killed"
-        if seen.stopped_by_launcher:
+        code = observed.run_code
+        killed = observed.run_state == "killed"
+        if observed.stopped_by_launcher:
             killed = True
-        elif killed and seen.launched > EXIT_HELD:
-            code = seen.launched
-        if code > EXIT_HELD and seen.job_is_ending:
+        elif killed and observed.launched > EXIT_HELD:
+            code = observed.launched
+        if code > EXIT_HELD and observed.job_is_ending:
             return self._finish(EXIT_STOPPED)
         if killed:
-            cause = f"{seen.out}: was killed at {seen.run_steps} steps (exit code {code})"
+            cause = f"{observed.out}: was killed at {observed.run_steps} steps (exit code {code})"
             return self._retry(code, f"{cause}; resuming from its checkpoints")
         return self._wait_for_holder() if code == EXIT_HELD else self._finish(code)
 
     def _never_began(self) -> Action:
-        seen = self.seen
-        code = seen.launched or EXIT_ERROR
-        if (code > EXIT_HELD or code == EXIT_ERROR) and seen.job_is_ending:
+        observed = self.observed
+        code = observed.launched or EXIT_ERROR
+        if (code > EXIT_HELD or code == EXIT_ERROR) and observed.job_is_ending:
             return self._finish(EXIT_STOPPED)
         if code != EXIT_ERROR:
             # MPICH can fail by chance, when Slurm truncates one of its PMI messages.
             transient = code > EXIT_HELD and code not in (EXIT_STOPPED, *NO_COMMAND)
-        elif seen.open_mpi and seen.restarts:
+        elif observed.open_mpi and observed.restarts:
             # On a node that has just come back, Slurm may take the daemon for a leftover, and kill it.
             transient = True
-        elif seen.nodes_answer is None:
+        elif observed.nodes_answer is None:
             # Launchers also return 1 for a dead node.
             return Action.PROBE
         else:
-            transient = not seen.nodes_answer
+            transient = not observed.nodes_answer
         if transient:
             return self._retry(code, f"MPI did not start (exit code {code}); retrying")
         return self._wait_for_holder() if code == EXIT_HELD else self._finish(code)
@@ -201,57 +222,61 @@ class Policy:
 
     def _after_failure(self) -> Action:
         """The scheduler moves a job off a dead node once it notices: the starts must not be used up before."""
-        seen = self.seen
+        observed = self.observed
         # Only Slurm's nodes can be probed. Elsewhere, wait before the last start.
-        unsure = seen.scheduler != "slurm" and self.state.idle + 1 == seen.most_idle
-        if seen.signalled or (seen.nodes_answer and not unsure):
+        unsure = observed.scheduler != "slurm" and self.state.idle + 1 == observed.most_idle
+        if observed.signalled or (observed.nodes_answer and not unsure):
             return self._before_launch()
         self.messages.append(
-            f"a node may be dead: waiting for {seen.scheduler} to find it, {seen.dead_node_s} s at most"
+            f"a node may be dead: waiting for {observed.scheduler} to find it, {observed.dead_node_s} s at most"
         )
-        return self._wait(seen.dead_node_s, Phase.READY)
+        return self._wait(observed.dead_node_s, Phase.READY)
 
     def _wait_for_holder(self) -> Action:
-        if self.seen.signalled or self.state.waited_s >= self.seen.held_s:
+        if self.observed.signalled or self.state.waited_s >= self.observed.held_s:
             return self._finish(EXIT_HELD)
-        self.messages.append(f"another job is still using {self.seen.out}: waiting for it")
+        self.messages.append(f"another job is still using {self.observed.out}: waiting for it")
         self.state.waited_s += HELD_POLL_S
         return self._wait(HELD_POLL_S, Phase.READY)
 
     def _wait(self, pause_s: int, then: Phase) -> Action:
-        self.state.pause_s, self.state.phase = pause_s, then
+        self.state.pause_s = pause_s
+        self.state.phase = then
         return Action.WAIT
 
     def _finish(self, code: int) -> Action:
         """No further launch in this allocation."""
-        state, seen = self.state, self.seen
+        state = self.state
+        observed = self.observed
         state.code = code
         if code == EXIT_STOPPED and self._may_requeue(held=False):
             state.held = 0
             # Early preemption is not the job's fault.
-            excused = seen.preempted and not seen.warned
+            excused = observed.preempted and not observed.warned
             return Action.REQUEUE if excused or self._count_start() else Action.RETURN
         if code == EXIT_HELD and self._may_requeue(held=True):
-            state.idle, state.held = 0, state.held + 1
-            if state.held < seen.most_held:
+            state.idle = 0
+            state.held += 1
+            if state.held < observed.most_held:
                 return Action.REQUEUE
             self.messages.append(
-                f"another job has been using {seen.out} for {count_of(state.held, 'start')} of this one"
+                f"another job has been using {observed.out} for {count_of(state.held, 'start')} of this one"
             )
             return Action.RETURN
-        if seen.run_steps > state.steps_before or seen.run_finished:
+        if observed.run_steps > state.steps_before or observed.run_finished:
             state.idle = state.held = 0
-        return Action.RETURN if seen.job_restarts in (None, seen.restarts) else Action.REQUEUED
+        return Action.RETURN if observed.job_restarts in (None, observed.restarts) else Action.REQUEUED
 
     def _count_start(self) -> bool:
         """Count this start if it made no progress; returns whether another is allowed."""
-        state, steps = self.state, self.seen.run_steps
+        state = self.state
+        steps = self.observed.run_steps
         # A start that the scheduler killed may have made progress without recording it here.
         if state.idle_at is not None and state.steps_before > state.idle_at:
             state.idle = 0
         state.idle_at = steps
         state.idle = 0 if steps > state.steps_before else state.idle + 1
-        if state.idle < self.seen.most_idle:
+        if state.idle < self.observed.most_idle:
             return True
         if state.idle == 1:
             self.messages.append(
@@ -265,15 +290,61 @@ class Policy:
 
     def _may_requeue(self, *, held: bool) -> bool:
         """Yes at the time limit, after preemption, or behind another job; no if cancelled or requeued already."""
-        seen = self.seen
-        if seen.scheduler != "slurm":
-            return not seen.ended and (seen.warned or held)
-        if not seen.job_state:
-            return seen.warned and not seen.ended
-        if seen.job_restarts != seen.restarts:
+        observed = self.observed
+        if observed.scheduler != "slurm":
+            return not observed.ended and (observed.warned or held)
+        if not observed.job_state:
+            return observed.warned and not observed.ended
+        if observed.job_restarts != observed.restarts:
             return False
         # During the grace period the job still runs. After it, PreemptMode=CANCEL does not requeue by itself.
-        if seen.preempted and seen.job_state != "CANCELLED":
+        if observed.preempted and observed.job_state != "CANCELLED":
             return True
-        wanted = seen.warned or (held and not seen.ended)
-        return wanted and (seen.job_state == "RUNNING" or seen.job_reason == "TimeLimit")
+        wanted = observed.warned or (held and not observed.ended)
+        return wanted and (observed.job_state == "RUNNING" or observed.job_reason == "TimeLimit")
+
+
+PARSERS: dict[str, Callable[[str], object]] = {"int": int, "str": str, "bool": lambda text: text != "0", "Phase": Phase}
+
+
+def answer(args: list[str]) -> list[str]:
+    """Make one decision, and return the lines that answer the script's arguments. Raises ValueError."""
+    given = {name: value for name, _, value in (arg.partition("=") for arg in args[1:])}
+    if args[:1] != [VERSION] or given.keys() - {field.name for field in fields(State) + fields(Observation)}:
+        raise ValueError(OTHER_SCRIPTS)
+    policy = RetryPolicy(State(**_parse(State, given)), Observation(**_parse(Observation, given)))
+    action = policy.decide()
+    return [
+        *(f"retry:set {name}={'' if value is None else value}" for name, value in asdict(policy.state).items()),
+        *(f"retry:say {message}" for message in policy.messages),
+        f"retry:do {action}",
+    ]
+
+
+def _parse(record: type[State | Observation], given: dict[str, str]) -> dict[str, Any]:
+    values = {}
+    for field in fields(record):
+        if text := given.get(field.name):
+            kind = str(field.type).removesuffix(" | None")
+            try:
+                values[field.name] = PARSERS[kind](text)
+            except ValueError:
+                raise ValueError(f"{field.name}: invalid value {text!r}; expected {kind}; check jobs/env.sh") from None
+    return values
+
+
+def main(args: list[str]) -> int:
+    """Print the answer, and return the exit code."""
+    code = EXIT_OK
+    try:
+        lines = answer(args)
+    except ValueError as error:
+        lines = [f"retry:refuse {error}"]
+        code = EXIT_CONFIG
+    # Paths go back as the bytes that came, in any locale. A banner may lack its newline.
+    sys.stdout.buffer.write(os.fsencode("\n".join(["", *lines, ""])))
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
