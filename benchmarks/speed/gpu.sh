@@ -103,7 +103,7 @@ step exchange 20 35 "$mpirun" -n 2 "$python" "${stand_in[@]}" benchmarks/speed/d
 agents+=(--no-emulators --alone)
 step groups 20 70 "${agents[@]}" --agents "${grouped[@]}" --groups 2 --out "$out/groups.json"
 step profile 20 45 "${agents[@]}" --agents "${profiled[@]}" --no-mps --profile --out "$out/profile.json"
-note() { "$python" benchmarks/learning/returns.py "$run/run" --out "$out/learning.json"; }
+note() { "$python" benchmarks/speed/returns.py "$run/run" --out "$out/learning.json"; }
 # What it has learned so far is there if the machine is taken back.
 while sleep 30 && kill -0 $$; do [[ ! -d $run/run ]] || note; done > /dev/null 2>&1 &
 noting=$!

@@ -1,1 +1,1 @@
-"""Cheap control tasks on which default settings are compared. `__main__` has the command."""
+"""The runner of all learning benchmarks. `__main__` has the command, and `grids` the form of its lists."""

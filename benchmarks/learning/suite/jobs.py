@@ -1,81 +1,197 @@
-"""The jobs that make planned runs, and the version that their results carry."""
+"""The queue: it launches the runs that a file of results lacks, and can be stopped and started again at any time.
+
+Consecutive runs of one size share a launch, since the start of the ranks takes as long as a short run. Several queues
+may share a file of results, also from several nodes, if its file system has locks that hold between all of them:
+`trainers` claims each run. A run that fails is named and left out, and the queue goes on.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-import shutil
+import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import tomllib
 import zlib
-from importlib import resources
-from itertools import groupby
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from importlib import metadata, resources
+from itertools import takewhile
 from pathlib import Path
 
 from harness.host import launcher
 from harness.launch import ROOT, for_any_launcher
 
-from gala_mpi import __version__
-from suite.raw_files import append
-from suite.results import Run
-from suite.tasks import SOLVERS, TASKS_AND_PROBES
+from gala_mpi import UsageError, __version__
+from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
+from suite.peers import PEERS
+from suite.results import AUTO_CHOICE, OURS, Run, append, read
+from suite.tasks import EXAMPLES, find_task
 
 RUN_WITHIN_S = 3600
+# A game may take longer, as long as it makes these steps in a second.
+LEAST_STEPS_PER_S = 100
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+# In a launch's folder. The queue writes the plan before the launch, and the stop file before it signals the ranks.
+# Rank 0 writes the position in the plan before each run, and the queue reads it after the launch.
+PLAN = "plan.jsonl"
+STOP = "stop"
+POSITION = "position"
 
 
-def our_version(algorithm: str = "ppo") -> str:
-    """With a checksum of the default preset, so that a retuned one does not inherit results."""
-    preset = tomllib.loads((resources.files("gala_mpi") / f"settings/presets/{algorithm}.toml").read_text())
-    return f"{__version__}, preset {zlib.crc32(json.dumps(preset, sort_keys=True).encode()):08x}"
+def our_version(preset: str = "ppo") -> str:
+    """Return gala-mpi's version with a checksum of a preset, so that a retuned one does not inherit results.
+
+    A name that is no built-in preset gets the checksum of all.
+    """
+    files = {file.name: file for file in (resources.files("gala_mpi") / "settings/presets").iterdir()}
+    presets = {name: tomllib.loads(file.read_text()) for name, file in files.items() if name.endswith(".toml")}
+    content = json.dumps(presets.get(f"{preset}.toml", presets), sort_keys=True)
+    return f"{__version__}, preset {zlib.crc32(content.encode()):08x}"
 
 
-def build(name: str, folder: Path) -> None:
-    """Compile a Fortran example. CMake takes further flags from FFLAGS. Raises ValueError."""
-    cmake = shutil.which("cmake", path=Path(sys.executable).parent) or "cmake"
-    library = f"-DGalaSolver_DIR={resources.files('gala_mpi') / 'solver'}"
-    # The serial programs need no MPI, and a system's may lack its headers.
-    source = ["-S", str(ROOT / "examples" / SOLVERS[name]), library, "-DCMAKE_DISABLE_FIND_PACKAGE_MPI=ON"]
-    source.append("-Wno-unused-cli")
-    try:
-        for words in ([*source, "-B", str(folder / name)], ["--build", str(folder / name), "--target", name]):
-            subprocess.run([cmake, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
-    except (OSError, subprocess.SubprocessError):
-        raise ValueError(f"cannot build {name}; install CMake and gfortran, or leave it out of --tasks") from None
+def with_version(run: Run) -> Run:
+    """Return a planned run with the version of its player. Raises ValueError if that is not installed."""
+    if run.player in PEERS:
+        package = PEERS[run.player].package
+        try:
+            return replace(run, version=metadata.version(package))
+        except metadata.PackageNotFoundError:
+            remedy = "install the extra peers, or put the packages of benchmarks/speed/peers/setup.sh in PYTHONPATH"
+            raise ValueError(f"{run.player} needs {package}; {remedy}") from None
+    if run.player not in (OURS, AUTO_CHOICE):
+        return run
+    # The environment decides the default preset of a game.
+    default = "" if run.player == AUTO_CHOICE or find_task(run.task).judge == "training" else "ppo"
+    return replace(run, version=our_version(run.settings.get("preset", run.settings.get("algorithm", default))))
 
 
-def run_module(words: list[str], ranks: int, timeout_s: float) -> int:
-    """Run a module of benchmarks/learning with its arguments on so many ranks; returns the exit code."""
-    command = [sys.executable, "-m", *words]
-    if ranks > 1:
-        command[:1] = launcher(), "-n", str(ranks), sys.executable, "-m", "mpi4py"
-    variables = for_any_launcher()
-    paths = [str(ROOT / "benchmarks" / "learning"), str(ROOT / "benchmarks"), os.environ.get("PYTHONPATH")]
-    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
-    # -P: a checkout in the working directory must not hide the installed package.
-    command.insert(command.index(sys.executable) + 1, "-P")
-    return subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, timeout=timeout_s, check=False).returncode
+def without_results(runs: Sequence[Run], out: Path) -> list[Run]:
+    """Return the runs that a file of results lacks. Raises ValueError."""
+    done = {run.key for run in read(out)}
+    return [run for run in runs if run.key not in done]
 
 
-def launch(runs: list[Run], folder: Path, out: Path) -> int:
-    """Make runs of the same size in one job; returns its exit code."""
-    (folder / "plan.jsonl").write_text("")
-    for run in runs:
-        append(folder / "plan.jsonl", run)
-    timeout_s = RUN_WITHIN_S * len(runs) * max(runs[0].budget_factor, 1)
-    return run_module(["suite.trainers", str(folder), str(out.resolve())], runs[0].ranks, timeout_s)
+def work_folder(out: Path) -> Path:
+    """Return the folder beside a file of results that holds the claims, and the runs of games."""
+    return out.with_name(f"{out.stem}-runs")
 
 
-def make_runs(runs: list[Run], out: Path) -> int:
-    """Make the runs in their order and append their results; returns an exit code. Raises ValueError and OSError."""
-    if runs:
+def make_runs(runs: Sequence[Run], out: Path, at_once: int = 1) -> int:
+    """Make the runs in their order, and append their results. Raises ValueError and OSError.
+
+    Args:
+        runs: Those that `out` has already are skipped.
+        out: The file of results.
+        at_once: The number of runs at a time. Each of several gets its own share of the cores.
+
+    Returns:
+        The exit code: 75 after a signal, or else that of a run that has failed.
+    """
+    if not runs:
+        return EXIT_OK
+    with tempfile.TemporaryDirectory(prefix="suite-") as scratch, contextlib.ExitStack() as cleanup:
+        _build_tasks(runs, Path(scratch))
         out.parent.mkdir(parents=True, exist_ok=True)
         out.touch()
-    with tempfile.TemporaryDirectory(prefix="suite-") as scratch:
-        for name in SOLVERS.keys() & {TASKS_AND_PROBES[run.task].env for run in runs}:
-            build(name, Path(scratch))
-        for _, job in groupby(runs, lambda run: run.ranks):
-            if code := launch(list(job), Path(scratch), out):
-                return code
-    return 0
+        queue = _Queue(runs, out.resolve(), Path(scratch))
+        for number in STOP_SIGNALS:
+            # As under nohup.
+            if signal.getsignal(number) != signal.SIG_IGN:
+                cleanup.callback(signal.signal, number, signal.signal(number, queue.stop))
+        cores = sorted(os.sched_getaffinity(0))
+        with ThreadPoolExecutor(at_once) as pool:
+            codes = list(pool.map(queue.work, (cores[first::at_once] for first in range(at_once))))
+    with contextlib.suppress(OSError):
+        work_folder(out).rmdir()
+    return max(codes)
+
+
+def _build_tasks(runs: Sequence[Run], built: Path) -> None:
+    names = (name for run in runs for name in (run.task, run.procedure.trained_on, run.procedure.first.get("task")))
+    for name in dict.fromkeys(filter(None, names)):
+        try:
+            find_task(name).build(built)
+        except UsageError as error:
+            raise ValueError(str(error)) from error
+
+
+class _Queue:
+    """The runs of one command, which one or several threads work through."""
+
+    def __init__(self, runs: Sequence[Run], out: Path, built: Path) -> None:
+        self._runs = runs
+        self._out = out
+        self._built = built
+        self._stopped = threading.Event()
+        self._launches: dict[Path, subprocess.Popen[bytes]] = {}
+
+    def stop(self, *_signal: object) -> None:
+        """Let the runs that are under way checkpoint and end, and begin no more."""
+        self._stopped.set()
+        for folder, process in self._launches.copy().items():
+            (folder / STOP).touch()
+            # Open MPI's launcher would kill the ranks at SIGINT or SIGTERM, but passes this on.
+            process.send_signal(signal.SIGUSR1)
+
+    def work(self, cores: list[int]) -> int:
+        """Launch all runs on these cores, and return the exit code."""
+        os.sched_setaffinity(0, cores)
+        folder = Path(tempfile.mkdtemp(dir=self._built))
+        exit_code = EXIT_OK
+        pending = self._runs
+        while not self._stopped.is_set() and (pending := without_results(pending, self._out)):
+            batch = _first_batch(pending)
+            code = self._launch(batch, folder)
+            if code == EXIT_OK or self._stopped.is_set():
+                pending = pending[len(batch) :]
+                continue
+            exit_code = code if code > 0 else EXIT_ERROR
+            if not (folder / POSITION).exists():
+                break
+            position = int((folder / POSITION).read_text())
+            print(f"{batch[position]}: failed with exit code {code}, and has no result", file=sys.stderr, flush=True)
+            pending = pending[position + 1 :]
+        return EXIT_STOPPED if self._stopped.is_set() else exit_code
+
+    def _launch(self, runs: list[Run], folder: Path) -> int:
+        for name in (PLAN, POSITION):
+            (folder / name).unlink(missing_ok=True)
+        for run in runs:
+            append(folder / PLAN, run)
+        # -P: a checkout in the working directory must not hide the installed package.
+        command = [sys.executable, "-P", "-m"]
+        if runs[0].ranks > 1:
+            command = [launcher(), "-n", str(runs[0].ranks), *command, "mpi4py", "-m"]
+        command += ["suite.trainers", str(folder), str(self._built), str(self._out)]
+        paths = [ROOT / "benchmarks" / "learning", ROOT / "benchmarks", os.environ.get("PYTHONPATH"), EXAMPLES]
+        variables = for_any_launcher() | runs[0].environment
+        variables |= {"PYTHONPATH": os.pathsep.join(str(path) for path in paths if path), "OMP_NUM_THREADS": "1"}
+        # In a session of its own, Ctrl-C reaches the ranks only through `stop`.
+        with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, start_new_session=True) as process:
+            self._launches[folder] = process
+            if self._stopped.is_set():
+                self.stop()
+            try:
+                return process.wait(sum(map(_allowed_s, runs)))
+            except subprocess.TimeoutExpired:
+                os.killpg(process.pid, signal.SIGKILL)
+                return process.wait()
+            finally:
+                del self._launches[folder]
+
+
+def _first_batch(runs: Sequence[Run]) -> list[Run]:
+    """Return the leading runs that can share a launch."""
+    first = runs[0]
+    alike = (first.ranks, first.player, first.environment)
+    return list(takewhile(lambda run: (run.ranks, run.player, run.environment) == alike, runs))
+
+
+def _allowed_s(run: Run) -> float:
+    return max(RUN_WITHIN_S * max(run.budget_factor, 1), run.budget / LEAST_STEPS_PER_S, 2 * run.procedure.most_s)

@@ -11,6 +11,7 @@ from unittest import mock
 import gymnasium
 import numpy as np
 from gymnasium.spaces import Box, Discrete
+from gymnasium.wrappers import TransformObservation
 
 from gala_mpi.gossip.traffic import ExchangeCounters
 from suite.plants import Array, Design, Heater, Plant
@@ -31,6 +32,11 @@ def slow_mixes(delay_s: float) -> Iterator[None]:
 
     with mock.patch.object(ExchangeCounters, "timed", delayed if delay_s else timed):
         yield
+
+
+def without_velocity(env: gymnasium.Env[Any, Any]) -> gymnasium.Env[Any, Any]:
+    """Wrap a pendulum so that it shows only the cosine and the sine of its angle."""
+    return TransformObservation(env, lambda observation: observation[:2], Box(-1, 1, (2,)))
 
 
 class TimedHeater(Heater):

@@ -1,89 +1,145 @@
-"""The file of results, with a line of JSON for each run, and its tables."""
+"""The one format of results: a file with a line of JSON for each run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import dataclasses
+import hashlib
+import json
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
-import numpy as np
+import msgspec
+from harness.launch import ROOT
 
-from gala_mpi.evaluation.estimates import PERCENTILES, RESAMPLES, interquartile_mean
-from suite.peers import DROQ
-from suite.raw_files import read_as
-from suite.tasks import TASKS_AND_PROBES
+from suite.tasks import find_task
 
-PEER = "stable-baselines3"
-# A run is a peer's if its label starts with one of these.
-PEER_LABELS = (PEER, DROQ)
+RESULTS = ROOT / "benchmarks" / "results"
+# The players other than the peers. The last one only notes what --algorithm auto chooses.
+OURS = "gala-mpi"
+NO_CONTROL = "no-control"
+CONTROLLER = "controller"
+AUTO_CHOICE = "auto-choice"
+UNTRAINED = (NO_CONTROL, CONTROLLER, AUTO_CHOICE)
 # A run that has failed must not drop out of the mean.
 FAILED_SCORE = -1.0
+
+Count = Annotated[int, msgspec.Meta(ge=1)]
+
+
+class Procedure(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """How a run is made and measured, beyond the keywords of `gala_mpi.train`."""
+
+    points: Count = 1
+    """The number of evaluations on the learning curve. Their steps double up to the budget."""
+    level: float | None = None
+    """For a game: the mean return to which steps and seconds are counted."""
+    goal: float | None = None
+    """The score at which training ends. The policy is then evaluated each time the steps have grown by a tenth."""
+    first_evaluation: Count = 100
+    """With a goal: the steps before the first evaluation."""
+    most_s: float = 3600.0
+    """With a goal: the time after which the run is given up."""
+    step_s: float = 0.0
+    """The mean time for which each step sleeps. A peer does not sleep, but its waits are added to its time."""
+    straggler: float = 1.0
+    """A factor on the last rank's `step_s`."""
+    peer_simulators: Count = 1
+    """The number of a peer's simulators. MBPO steps one, but waits as if its steps were divided among them."""
+    peer_normalizes: bool = True
+    """Whether a peer trains behind `VecNormalize`."""
+    trained_on: str = ""
+    """The task for training, if the run's own is only for the evaluation."""
+    first: dict[str, Any] = {}
+    """An earlier training: keywords of `gala_mpi.train`, and optionally its `task` and `budget_factor`."""
+    first_as: Literal["init_from", "base_controller"] = "init_from"
+    """What the earlier policy serves as. The steps of a base controller count against the run's budget."""
+    preempt_steps: int = 0
+    """If above 0, a signal stops the run each time that all ranks together have taken these steps, and it resumes."""
+    controller: str = ""
+    """For the player "controller": "module:name" in place of the task's own. The settings go to its class."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """One training. It equals its own result, which has `mean_return` unless it failed."""
+    """One player on one task. It equals its own result, which has `mean_return` unless it diverged."""
 
     label: str
-    ranks: int
-    exchange: str
-    budget_factor: float
+    ranks: Count
+    exchange: Literal["gossip", "allreduce", "none"]
+    budget_factor: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
     task: str
-    seed: int
+    seed: Annotated[int, msgspec.Meta(ge=0)]
     settings: dict[str, Any]
+    """Keywords of `gala_mpi.train`. `total_steps` replaces the task's budget, and `constants` is an ablation's."""
     version: str
+    player: str = OURS
+    procedure: Procedure = field(default_factory=Procedure)
+    environment: dict[str, str] = field(default_factory=dict, compare=False)
+    """Variables for the launcher."""
     mean_return: float | None = field(default=None, compare=False)
     steps: int = field(default=0, compare=False)
+    curve: list[tuple[int, float | None]] = field(default_factory=list, compare=False)
+    """Steps and mean returns, up to the end of the run."""
+    measures: dict[str, Any] = field(default_factory=dict, compare=False)
+    """What else the task or the procedure measures."""
     processor_s: float = field(default=0.0, compare=False)
     machine: str = field(default="", compare=False)
+    commit: str = field(default="", compare=False)
+
+    @property
+    def key(self) -> str:
+        """A hash that equal runs share. It names the run's lock and folder."""
+        compared = [getattr(self, one.name) for one in dataclasses.fields(self) if one.compare]
+        return hashlib.sha256(msgspec.json.encode(compared, order="sorted")).hexdigest()[:12]
 
     @property
     def budget(self) -> int:
-        return max(round(self.budget_factor * TASKS_AND_PROBES[self.task].steps), 1)
+        """The steps of all ranks together."""
+        return max(round(self.budget_factor * self.settings.get("total_steps", find_task(self.task).steps)), 1)
 
     @property
     def score(self) -> float:
-        return FAILED_SCORE if self.mean_return is None else TASKS_AND_PROBES[self.task].score(self.mean_return)
+        """The mean return on the task's scale."""
+        return FAILED_SCORE if self.mean_return is None else find_task(self.task).score(self.mean_return)
 
     @property
     def column(self) -> str:
-        job = f", {self.exchange} on {self.ranks}" * (self.ranks > 1)
-        return self.label + job + f", {self.budget_factor:g} x budget" * (self.budget_factor != 1)
+        """The label, with the size of the job and the budget unless they are the usual ones."""
+        parts = [self.label]
+        if self.ranks > 1:
+            parts.append(f"{self.exchange} on {self.ranks}")
+        if self.budget_factor != 1:
+            parts.append(f"{self.budget_factor:g} x budget")
+        return ", ".join(parts)
+
+    def __str__(self) -> str:
+        return f"{self.column}: {self.task}, seed {self.seed}"
+
+    def get(self, name: str) -> Any:
+        """Return the field, key of the procedure, setting or measure of this name, or None."""
+        for holder in (self, self.procedure):
+            if hasattr(holder, name):
+                return getattr(holder, name)
+        return (self.settings | self.measures).get(name)
 
 
 def read(path: Path) -> list[Run]:
-    """The runs in a file, if it exists. Raises ValueError."""
-    return read_as(Run, path)
+    """Read the runs in a file, if it exists. Raises ValueError."""
+    runs = []
+    for number, line in enumerate(path.read_text("utf-8").splitlines() if path.exists() else [], 1):
+        try:
+            runs.append(msgspec.json.decode(line, type=Run))
+        except msgspec.DecodeError as error:
+            remedy = "delete it, or give another --out"
+            raise ValueError(f"line {number} of {path} is not a result ({error}); {remedy}") from None
+    return runs
 
 
-def aggregate(scores: Sequence[Sequence[float]]) -> str:
-    """The interquartile mean of all runs; with several seeds a 95 % interval, by drawing each task's seeds again."""
-    text, generator = f"{interquartile_mean(np.concatenate(scores)):.2f}", np.random.default_rng(0)
-    if min(map(len, scores)) < 2:
-        return text
-    drawn = np.hstack([generator.choice(seeds, (RESAMPLES, len(seeds))) for seeds in scores])
-    low, high = np.percentile([interquartile_mean(again) for again in drawn], PERCENTILES)
-    return f"{text} ({low:.2f} to {high:.2f})"
-
-
-def _column(runs: list[Run], tasks: list[str]) -> list[str]:
-    each = [sorted((run for run in runs if run.task == task), key=lambda run: run.seed) for task in tasks]
-    cells = [", ".join("failed" if run.mean_return is None else f"{run.score:z.2f}" for run in one) for one in each]
-    below = f"{sum(run.score < 0 for run in runs)} of {len(runs)}"
-    # A mean over other tasks, or with other weights, could not be compared with its neighbours.
-    if len(set(map(len, each))) > 1:
-        return [*(cell or "not run" for cell in cells), "incomplete", below, "incomplete"]
-    seconds = sum(run.processor_s for run in runs) / len(each[0])
-    return [*cells, aggregate([[run.score for run in one] for one in each]), below, f"{seconds:.0f}"]
-
-
-def tables(runs: Sequence[Run]) -> Iterator[str]:
-    """Markdown with every seed's score: one table of the tuning tasks, and one of those held out."""
-    for held_out, title in ((False, "tuning task"), (True, "held-out task")):
-        if chosen := [run for run in runs if TASKS_AND_PROBES[run.task].held_out == held_out]:
-            tasks = [task for task in TASKS_AND_PROBES if any(run.task == task for run in chosen)]
-            columns = [[title, "---", *tasks, "**IQM**", "runs below 0", "processor seconds per seed"]]
-            for name in dict.fromkeys(run.column for run in chosen):
-                columns.append([name, "---", *_column([run for run in chosen if run.column == name], tasks)])
-            yield "\n".join(f"| {' | '.join(row)} |" for row in zip(*columns, strict=True))
+def append(path: Path, run: Run) -> None:
+    """Add a run by a single write. Empty optional fields are left out, and a number that is not finite becomes null."""
+    values = json.loads(msgspec.json.encode(run))
+    optional = ("procedure", "environment", "curve", "measures", "commit")
+    line = json.dumps({name: value for name, value in values.items() if value or name not in optional})
+    with path.open("a", encoding="utf-8") as file:
+        file.write(line + "\n")

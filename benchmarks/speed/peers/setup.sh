@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # An environment for a library that the benchmarks compare with: sbx, rltools, or plants for all that
-# benchmarks/learning/real_plants needs. It borrows torch and Gymnasium from the environment of gala-mpi:
+# the learning suite's list `plants` needs. It borrows torch and Gymnasium from the environment of gala-mpi:
 #
 #   bash benchmarks/speed/peers/setup.sh sbx .venv    makes .venv-sbx
 set -euo pipefail

@@ -1,0 +1,113 @@
+"""The manual's tables on Atari and MinAtar, and on gossip against all-reduce."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Sequence
+from statistics import mean
+
+import numpy as np
+
+from suite.peers import ZOO_A2C
+from suite.results import OURS, RESULTS, Run
+from suite.tables.common import grouped, markdown, matching, published, raw_file
+from suite.tables.summaries import spread
+
+# A2C and PPO after 4 M steps, from the monitor files in DLR-RM/rl-trained-agents.
+PUBLISHED = {
+    "Breakout": (18, 166),
+    "Qbert": (1344, 4281),
+    "SpaceInvaders": (356, 657),
+    "Seaquest": (813, 879),
+    "BeamRider": (834, 1810),
+}
+# Files of `gala-mpi-analysis learning-curves`, by a row's title.
+PONG_CURVES = {"0.4.0, stopped at 15": "pong-atari-32-to-15.csv", "0.3.0": "pong-atari-32.csv"}
+METHODS = {"gossip": "gossip", "allreduce": "synchronous"}
+
+
+def atari_table() -> str:
+    """Tabulate every seed's final return on Atari, beside the published ones."""
+    rows = []
+    for game, others in PUBLISHED.items():
+        seeds = "; ".join(_atari_return(run.mean_return) for run in published("atari", task=f"ALE/{game}-v5"))
+        rows.append([game, seeds or "not run", *(f"{value:,}" for value in others)])
+    return markdown(["Game", "8 ranks, 4 M steps", "Published A2C", "Published PPO"], rows)
+
+
+def _atari_return(value: float | None) -> str:
+    return "no episode" if value is None else f"{value:,.{int(abs(value) < 100)}f}"
+
+
+def pong_curves_table() -> str:
+    """Tabulate the default job's mean returns along the way, and the steps until it reached 15."""
+    millions = 0.5, 1, 1.5, 2, 4, 10
+    rows = []
+    for title, file in PONG_CURVES.items():
+        episodes = csv.DictReader((RESULTS / file).read_text("utf-8").splitlines())
+        curve = [(int(episode["agent_steps"]) / 1e6, float(episode["mean_return"])) for episode in episodes]
+        end = round(curve[-1][0], 2)
+        returns = []
+        for steps in millions:
+            so_far = [mean for at, mean in curve if at <= steps]
+            returns.append(f"{so_far[-1]:.1f}" if steps <= end else "")
+        passed = next(at for at, mean in curve if mean >= 15)
+        rows.append([title, *returns, f"{passed:.2f} M"])
+    return markdown(["Million steps", *map(str, millions), "Steps to 15"], rows)
+
+
+def _spreads_table(runs: Sequence[Run], keys: dict[str, str], numbers: Sequence[str]) -> str:
+    """Tabulate `numbers`, with a line for each combination of values. `keys` has the key of each leading column."""
+    rows = [
+        [*(METHODS.get(str(value), str(value)) for value in values), *(spread(group, name) for name in numbers)]
+        for values, group in grouped(runs, *keys.values()).items()
+    ]
+    return markdown([*keys, *numbers], rows)
+
+
+def time_to_level_table() -> str:
+    """Tabulate A2C's steps to a level on MinAtar Breakout."""
+    keys = {"preset": "preset", "ranks": "ranks", "method": "exchange"}
+    return _spreads_table(raw_file("time-to-level"), keys, ["steps_to_level", "mean_return", "correlation"])
+
+
+def pong_methods_table() -> str:
+    """Tabulate the paper's method and synchronous A2C on Pong."""
+    return _spreads_table(raw_file("pong"), {"method": "label"}, ["steps_to_level", "mean_return"])
+
+
+def epsilon_ball_table() -> str:
+    """Tabulate the consensus distance under the default preset, with its bounds."""
+    runs = published("epsilon-ball", preset="atari")
+    return _spreads_table(runs, {"ranks": "ranks"}, ["radius", "expected", "bound"])
+
+
+def robustness_table() -> str:
+    """Tabulate how many runs reach the peer's mean return, and the IQM of returns that are scaled for each game.
+
+    A run that has diverged, or finished no episode, counts as the worst of its game.
+    """
+    from gala_analysis.compare import estimate, middle
+
+    ours = published("robustness", player=OURS)
+    games = sorted({run.task for run in ours})
+    rows = []
+    for ranks, method in ((ranks, method) for ranks in (4, 16) for method in ("synchronous", "ring")):
+        runs = matching(ours, ranks=ranks, label=method)
+        reached = 0
+        scores = []
+        for game in games:
+            level = mean(_returns(published("robustness", player=ZOO_A2C, task=game)))
+            everyone = _returns(matching(ours, task=game))
+            own = np.array(_returns(matching(runs, task=game)))
+            reached += int((own >= level).sum())
+            own = np.where(np.isnan(own), np.nanmin(everyone), own)
+            scores.append((own - np.nanmin(everyone)) / (np.nanmax(everyone) - np.nanmin(everyone)))
+        value, low, high = estimate(middle, scores)
+        simulators = ranks * runs[0].settings["simulators"]
+        rows.append([str(simulators), method, str(reached), f"{value:.3g} ({low:.3g} to {high:.3g})"])
+    return markdown(["all_simulators", "method", "reached", "iqm of the scaled return"], rows)
+
+
+def _returns(runs: Sequence[Run]) -> list[float]:
+    return [np.nan if run.mean_return is None else run.mean_return for run in runs]
