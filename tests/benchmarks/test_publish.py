@@ -1,12 +1,22 @@
 """The README and docs/results show what the raw files hold."""
 
+from dataclasses import replace
+
 import pytest
 from conftest import ROOT
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     import publish
-    from suite import time_tables
+    from suite.results import Run
+    from suite.tables.common import aggregate
+    from suite.tables.plants import plants_table
+    from suite.tables.scores import score_tables
+    from suite.tables.summaries import summary_table
+    from suite.tables.times import median_time
+    from suite.tasks import TASKS
+
+RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
 
 
 @pytest.mark.parametrize("page", publish.PAGES, ids=lambda page: page.stem)
@@ -31,9 +41,35 @@ def test_tables_and_figures_are_replaced_and_the_text_is_kept(monkeypatch):
 
 @pytest.mark.parametrize(("given_up_s", "shown"), [(10, "over 20"), (25, "over 25"), (40, "31")])
 def test_a_median_that_depends_on_a_run_that_was_given_up_is_a_lower_bound(given_up_s, shown):
-    runs = [{"seconds": time_s, "reached": time_s != given_up_s} for time_s in (given_up_s, 20, 30.5)]
-    assert time_tables.seconds(time_tables.median_run(runs)) == shown
+    runs = [replace(RUN, measures={"seconds": one, "reached": one != given_up_s}) for one in (given_up_s, 20, 30.5)]
+    assert median_time(runs) == shown
 
 
 def test_the_times_of_the_readme_were_measured():
     assert "over " not in publish.headline()
+
+
+def test_the_interval_is_over_seeds_and_not_over_tasks():
+    assert aggregate([[-9, -9], [0.2, 0.2], [0.6, 0.6], [1, 1]]) == "0.40 (0.40 to 0.40)"
+    assert aggregate([[0, 1]]) == "0.50 (0.00 to 1.00)"
+    assert aggregate([[0], [1]]) == "0.50"
+
+
+def test_tables_keep_held_out_tasks_apart_and_hide_no_failure_or_gap():
+    solved = [replace(RUN, task=name, mean_return=TASKS[name].reference) for name in ("heater", "hopper")]
+    tuning, held_out = score_tables([RUN, *solved, replace(solved[0], ranks=8)])
+    assert "| gantry | failed | not run |" in tuning and "| **IQM** | 0.00 | incomplete |" in tuning
+    assert "hopper" not in tuning and "| **IQM** | 1.00 |" in held_out
+
+
+def test_the_plants_table_has_every_seed_and_names_other_budgets():
+    run = replace(RUN, label="SAC", task="cstr", steps=2004, mean_return=-0.125)
+    short = replace(run, task="cdr", steps=500, mean_return=-1234.5)
+    table = plants_table([replace(run, seed=2, mean_return=None), run, short])
+    assert table.endswith("| SAC |  |  | -0.125; diverged |  | -1,234 (at 500) |  |")
+
+
+def test_a_summary_says_how_many_seeds_have_a_number():
+    runs = [replace(RUN, seed=seed, mean_return=seed, measures={"steps_to_level": 10.0 * seed}) for seed in (1, 2)]
+    table = summary_table([*runs, replace(RUN, seed=3, mean_return=6)])
+    assert table.endswith("| gantry | default | 1 2 3 | 2 (1 to 6) | 15 (10 to 20), in 2 of 3 |")

@@ -8,8 +8,7 @@ import sys
 
 import pytest
 
-from gala_mpi.train.jobs.decide import answer, main
-from gala_mpi.train.jobs.retry import Action, Observation, Phase, Policy, State
+from gala_mpi.train.jobs.retry import Action, Observation, Phase, RetryPolicy, State, answer, main
 
 RUNNING = {"out": "run", "job_state": "RUNNING", "job_restarts": 0}
 SILENT = {"job_state": "", "job_restarts": None}
@@ -20,7 +19,7 @@ TERMINATED = STOPPED | {"ends_all": True, "run_signal": signal.SIGTERM, "launche
 
 
 def decide(state, **seen):
-    return Policy(state, Observation(**RUNNING | seen)).decide()
+    return RetryPolicy(state, Observation(**RUNNING | seen)).decide()
 
 
 @pytest.mark.parametrize(
@@ -139,8 +138,8 @@ def test_no_sequence_of_failures_gets_more_than_three_starts_without_progress():
     assert counts == {1, 2, 3}
 
 
-def test_version_1_of_the_protocol_stays():
-    call = """1 phase=launched idle=2 idle_at=50 held=4 older= steps_before=50 segment_before=0 waited_s=0 lingered_s=0
+def test_a_call_gets_the_new_state_and_then_the_action():
+    call = """2 phase=launched idle=2 idle_at=50 held=4 older= steps_before=50 segment_before=0 waited_s=0 lingered_s=0
         pause_s=0 code=0 out=a=b scheduler=slurm restarts=1 ours=1 open_mpi= warned=1 ended= launched=0 nodes_answer=
         run_code=75 run_segment=1 run_steps=90 run_state=stopped job_state=RUNNING job_reason= job_restarts=1 preempted=
         held_s=900 most_idle= most_held= dead_node_s="""
@@ -151,16 +150,16 @@ def test_version_1_of_the_protocol_stays():
     }
 
 
-@pytest.mark.parametrize(("call", "said"), [("2", "upgrade"), ("1 new=1", "upgrade"), ("1 idle=x", "idle: invalid")])
+@pytest.mark.parametrize(("call", "said"), [("1", "jobs init"), ("2 new=1", "jobs init"), ("2 idle=x", "idle: inv")])
 def test_a_call_that_is_not_understood_gets_no_action(call, said, capsys):
     assert main(call.split()) == 2
-    out, err = capsys.readouterr()
-    assert not out and said in err and err.count("\n") == 1
+    (line,) = capsys.readouterr().out.strip().splitlines()
+    assert line.startswith("retry:refuse ") and said in line
 
 
 def test_it_imports_nothing_slow_and_returns_any_path_unchanged():
     out = b"caf\xe9 $(x) 'a'"
-    command = [sys.executable, "-Ximporttime", "-m", main.__module__, "1", "run_code=6", os.fsdecode(b"out=" + out)]
+    command = [sys.executable, "-Ximporttime", "-m", main.__module__, "2", "run_code=6", os.fsdecode(b"out=" + out)]
     done = subprocess.run(command, capture_output=True, check=True, timeout=120)
     assert b"still using " + out + b": waiting" in done.stdout
     assert not {b"torch", b"mpi4py", b"numpy", b"tyro"} & set(done.stderr.split())

@@ -1,20 +1,24 @@
-"""Write the job templates: gala-mpi jobs init DIR. Local, without MPI."""
+"""Write the job templates: gala-mpi jobs init DIR. It needs no MPI."""
 
 from __future__ import annotations
 
 import os
 import shlex
 import sys
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from gala_mpi.errors import ConfigError, UsageError, at_home
+from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.files import write_new_file
+from gala_mpi.output import say
+from gala_mpi.settings.marks import Positional
 
-USAGE = "usage: gala-mpi jobs init DIR"
-HELP = f"""{USAGE}
+HELP = """Write the job templates for Slurm, PBS and LSF into DIR/jobs, and create DIR/logs.
 
-Write the job templates for Slurm, PBS and LSF into DIR/jobs, and create DIR/logs. Submit from DIR, which all nodes must
-see. A DIR that is itself named jobs receives the templates, and you submit from its parent.
+Submit from DIR, which all nodes must see. A DIR that is itself named jobs receives the templates, and you submit from
+its parent.
 
 jobs/env.sh is set to the virtual environment that runs this command. Existing files are never overwritten: to update
 one, move it away and run the command again."""
@@ -25,18 +29,21 @@ EXECUTABLE = "pbs-rsh.sh"
 DEFAULT_ENVIRONMENT = b'"${GALA_MPI_ENV-$HOME/gala-mpi/.venv}"'
 
 
-def help_text(_args: list[str]) -> str:
-    """What `gala-mpi jobs --help` prints."""
-    return HELP
+@dataclass(frozen=True)
+class JobsOptions:
+    """The arguments of `gala-mpi jobs`."""
+
+    action: Positional[Literal["init"]]
+    """Write the templates."""
+    dir: Positional[Path]
+    """The folder from which you will submit, such as `.`."""
 
 
-def report(args: list[str]) -> str:
-    """Write the templates; returns what `gala-mpi jobs` prints. Raises UsageError."""
-    if len(args) != 2 or args[0] != "init" or not args[1] or args[1].startswith("-"):
-        raise UsageError(f"jobs: expected init and one folder, such as '.'; {USAGE}")
-    given = at_home("DIR", Path(args[1]))
+def run(options: JobsOptions) -> int:
+    """Write the templates that are missing, say what to do next, and return the exit code. Raises UsageError."""
+    given = at_home("DIR", options.dir)
     folder = given if given.name == "jobs" else given / "jobs"
-    files = templates()
+    files = _read_templates()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         # Without it Slurm fails a job, and leaves no message.
@@ -47,24 +54,20 @@ def report(args: list[str]) -> str:
         kept = [name for name in files if not (folder / name).is_file() or (folder / name).read_bytes() != files[name]]
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror}"
-        raise ConfigError("DIR", args[1], f"a folder that can be written ({reason})") from error
-    lines = [f"{folder}: wrote {len(missing)} of {len(files)} files"]
+        raise ConfigError("DIR", str(options.dir), f"a folder that can be written ({reason})") from error
+    say(f"{folder}: wrote {len(missing)} of {len(files)} files")
     if kept:
-        lines.append(f"kept, but different from this version's (to update, move them away): {', '.join(kept)}")
-    return "\n".join(
-        [
-            *lines,
-            "next, under Slurm (for PBS and LSF, read jobs/train.pbs or jobs/train.lsf):",
-            f"  cd {shlex.quote(str(folder.parent.absolute()))}",
-            "  $EDITOR jobs/env.sh jobs/train.sbatch    # the lines marked <...>",
-            "  sbatch jobs/doctor.sbatch",
-            "  sbatch jobs/train.sbatch --preset cartpole",
-        ]
-    )
+        say(f"kept, but different from this version's (to update, move them away): {', '.join(kept)}")
+    say("next, under Slurm (for PBS and LSF, read jobs/train.pbs or jobs/train.lsf):")
+    say(f"  cd {shlex.quote(str(folder.parent.absolute()))}")
+    say("  $EDITOR jobs/env.sh jobs/train.sbatch    # the lines marked <...>")
+    say("  sbatch jobs/doctor.sbatch")
+    say("  sbatch jobs/train.sbatch --preset cartpole")
+    return EXIT_OK
 
 
-def templates() -> dict[str, bytes]:
-    """The files by name, from the wheel or from the checkout of an editable installation. Raises UsageError."""
+def _read_templates() -> dict[str, bytes]:
+    """Read the files by name, from the wheel or from the checkout of an editable installation. Raises UsageError."""
     for folder in (PACKAGE / "templates" / "jobs", PACKAGE.parent / "jobs"):
         if (folder / "env.sh").is_file():
             files = {path.name: path.read_bytes() for path in sorted(folder.iterdir()) if path.suffix in SUFFIXES}
@@ -74,7 +77,7 @@ def templates() -> dict[str, bytes]:
 
 
 def _environment() -> str:
-    """The virtual environment that a job activates; none for conda, a module, or an image that the host cannot see."""
+    """Return the virtual environment for jobs; none for conda, a module, or an image that the host cannot see."""
     in_image = "APPTAINER_CONTAINER" in os.environ or "SINGULARITY_CONTAINER" in os.environ
     return "" if in_image or sys.prefix == sys.base_prefix else sys.prefix
 

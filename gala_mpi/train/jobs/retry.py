@@ -158,7 +158,11 @@ class RetryPolicy:
         state = self.state
         observed = self.observed
         state.steps_before = observed.run_steps
-        if observed.run_finished and observed.ours and f"|{observed.run_segment} {observed.out}|" not in f"|{state.older}|":
+        if (
+            observed.run_finished
+            and observed.ours
+            and f"|{observed.run_segment} {observed.out}|" not in f"|{state.older}|"
+        ):
             self.messages.append(f"{observed.out}: has ended already")
             state.code = observed.run_code or EXIT_OK
             return Action.RETURN
