@@ -6,7 +6,6 @@ Shell scripts use `python -m gala_mpi.text_files < FILE`, which prints the text 
 from __future__ import annotations
 
 import codecs
-import json
 import sys
 from pathlib import Path
 
@@ -19,19 +18,20 @@ codecs.register_error("windows", lambda bad: (bad.object[bad.start : bad.end].de
 
 
 def read_text(path: Path, largest_bytes: int) -> str:
-    """Read a file in UTF-8, UTF-16, UTF-32 or Windows-1252, and end each line with LF. Raises OSError, ValueError."""
+    """Read a file in UTF-8, UTF-16 or Windows-1252, and end each line with LF. Raises OSError, ValueError."""
     return _decode(read_file(path.resolve(), largest_bytes))
 
 
 def excerpt(text: str, length: int = 80) -> str:
-    """The start of a user's text, for a one-line message."""
+    """Return the start of a user's text, for a one-line message."""
     return text if len(text) <= length else f"{text[:length]}..."
 
 
 def _decode(data: bytes) -> str:
-    text = data.decode(json.detect_encoding(data), "windows")
+    # Spreadsheets and editors begin UTF-16 with a byte order mark.
+    text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8", "windows")
     if "\0" in text:
-        raise ValueError("it is not a text file; save it as plain text in UTF-8")
+        raise ValueError("it is not a text file, or has an unusual encoding; save it as plain text in UTF-8")
     # Files joined by `cat` have a byte order mark at the start of each part.
     text = text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
     return text and text.removesuffix("\n") + "\n"

@@ -36,9 +36,9 @@ RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID
 
 
 def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequence[Callable[[int], None]] = ()) -> int:
-    """The exit code of `run`, a command's work, on all ranks. An exception on any rank ends the job. Collective.
+    """Call `run` on all ranks, and return its exit code. An exception on any rank ends the job. Collective.
 
-    Once all has been said, `at_end` are told the code, before MPI ends.
+    After all output, and before MPI ends, each of `at_end` is called with the exit code.
     """
     _look_ahead(command)
     try:
@@ -55,10 +55,10 @@ def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequenc
     try:
         code = run(comm)
     except UsageError as error:
-        # Raised on all ranks alike: one of them speaks.
+        # Raised on all ranks alike: one of them prints it.
         # Ranks that the launcher could not join are all rank 0: it knows them apart.
-        speaks = comm.rank == 0 and (comm.size > 1 or speaks_for_launcher())
-        code = refuse(error) if speaks else error.exit_code
+        is_printing = comm.rank == 0 and (comm.size > 1 or is_first_process())
+        code = refuse(error) if is_printing else error.exit_code
     except RankFailureError as error:
         # Raised on all ranks alike: they end together.
         if error.__cause__ is not None:
@@ -72,14 +72,14 @@ def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequenc
         time.sleep(0.5)
         comm.Abort(EXIT_ERROR)
         code = EXIT_ERROR
-    for tell_code in at_end:
-        tell_code(code)
+    for finish in at_end:
+        finish(code)
     _end(code)
     return code
 
 
 def _remedy() -> str:
-    """What helps where mpi4py finds no MPI library; of the one that is there, if its compiler is."""
+    """Say what helps if mpi4py finds no MPI library, and prefer the one whose compiler is installed."""
     if os.environ.get("CRAYPE_VERSION"):
         return "on a Cray, mpi4py's wheel needs the module cray-mpich-abi in place of cray-mpich"
     compiler = shutil.which("mpicc")
@@ -91,19 +91,19 @@ def _remedy() -> str:
 
 
 def _end(code: int) -> None:
-    """End MPI, and see that the process ends. What the run came to is known by now."""
+    """End MPI, and see that the process ends. The run's outcome has been recorded by now."""
     from mpi4py import MPI
 
     from gala_mpi import _native
 
     let_go()
     # MPI's end holds the GIL: a thread without Python watches it.
-    complaint = (
+    message = (
         f"gala-mpi: warning: MPI_Finalize has not returned within {END_WITHIN_S:g} s; this process ends without it"
     )
     with contextlib.suppress(MPI.Exception):
         if not MPI.Is_finalized():
-            _native.watch(END_WITHIN_S, f"{complaint}\n", code)
+            _native.watch(END_WITHIN_S, f"{message}\n", code)
             MPI.Finalize()
     # Python would look through all that is there once more: with torch half a second of a core.
     gc.freeze()
@@ -112,7 +112,7 @@ def _end(code: int) -> None:
 
 
 def _look_ahead(command: str) -> None:
-    """Say what MPI will not get over as it starts: it would end without a word of the reason, or never."""
+    """Warn of what would make MPI's start fail without a reason, or hang."""
     # Not at the top: help and version need none of it.
     from gala_mpi.mpi.room import SHARED_MEMORY, room
     from gala_mpi.train.machine import libraries, storage
@@ -144,13 +144,13 @@ def _start_limit(command: str) -> Iterator[None]:
     if not 0 < within_s <= LONGEST_START_S:
         allowed = f"a number of seconds above 0, up to {LONGEST_START_S:,.0f}"
         raise UsageError(f"{START_VARIABLE}: invalid value {given!r}; expected {allowed}")
-    complaint = (
+    message = (
         f"gala-mpi {command}: error: MPI has not started within {within_s:g} s ({START_VARIABLE}); some rank has not "
         "reached MPI_Init: it may have died, or its node is slow\n"
     )
     # The first rank of each node says it. It may be the one that is dead: a little later the second does.
     number = libraries.rank_here(libraries.launch(os.environ), os.environ)
-    _native.watch(within_s + (SECOND_WORD_S if number == 1 else 0), complaint if number < 2 else "")
+    _native.watch(within_s + (SECOND_WORD_S if number == 1 else 0), message if number < 2 else "")
     try:
         yield
     finally:
@@ -158,17 +158,17 @@ def _start_limit(command: str) -> Iterator[None]:
 
 
 def refuse(error: UsageError) -> int:
-    """Say what cannot be done; returns the exit code for it."""
+    """Print the error, and return its exit code."""
     output.complain(f"gala-mpi: error: {error}")
     return error.exit_code
 
 
 def refuse_once(error: UsageError) -> int:
-    """Say what cannot be done, on one rank, without starting MPI."""
-    return refuse(error) if speaks_for_launcher() else EXIT_CONFIG
+    """Print the error on one rank without starting MPI, and return its exit code."""
+    return refuse(error) if is_first_process() else EXIT_CONFIG
 
 
-def speaks_for_launcher() -> bool:
-    """Whether this is the first process that the launcher started, or the only one; without starting MPI."""
+def is_first_process() -> bool:
+    """Tell, without starting MPI, whether this is the launcher's first process or the only one."""
     ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
     return not ranks or ranks[0] == "0"

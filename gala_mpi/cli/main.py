@@ -13,7 +13,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from gala_mpi import __version__, output
-from gala_mpi.cli.job import refuse_once, speaks_for_launcher, under_mpi
+from gala_mpi.cli.job import is_first_process, refuse_once, under_mpi
+from gala_mpi.cli.solvers import on_learners
 from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.mpi.collective import on_all_ranks
@@ -44,6 +45,11 @@ class Command:
     module: str
     options: str
     start: Callable[[str, list[str]], int]
+
+    @property
+    def is_old(self) -> bool:
+        """Whether its module still parses its own arguments."""
+        return hasattr(self.load(), "help_text")
 
     def load(self) -> ModuleType:
         """Import the command's module."""
@@ -94,7 +100,7 @@ def help_text(name: str, args: list[str]) -> str:
     command = COMMANDS[name]
     module = command.load()
     # The defaults of train depend on the other arguments.
-    if name == "train" or not command.options:
+    if name == "train" or command.is_old:
         return str(module.help_text(args))
     return arguments.format_help(getattr(module, command.options), name, module.HELP)
 
@@ -104,7 +110,7 @@ def parse_options(name: str, args: list[str]) -> Any:
     from gala_mpi.cli import arguments
 
     command = COMMANDS[name]
-    if not command.options:
+    if command.is_old and name != "train":
         return args
     return arguments.parse(getattr(command.load(), command.options), name, args)
 
@@ -119,7 +125,7 @@ def _start_training(name: str, args: list[str]) -> int:
     if switches[-1:] == ["--dry-run"]:
         from gala_mpi.cli import dry_run
 
-        return _print_once(dry_run.report(args)) if speaks_for_launcher() else EXIT_OK
+        return _print_once(dry_run.report(args)) if is_first_process() else EXIT_OK
     stop = StopRequest()
     at_end: list[Callable[[int], None]] = []
 
@@ -130,7 +136,7 @@ def _start_training(name: str, args: list[str]) -> int:
 
     # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
     # for a rank that an exception ends there.
-    with heard_by(stop, speaks=speaks_for_launcher()):
+    with heard_by(stop, speaks=is_first_process()):
         return _beside_solvers(name, args, run, at_end)
 
 
@@ -150,14 +156,7 @@ def _beside_solvers(
     name: str, args: list[str], run: Callable[[list[str], Intracomm], int], at_end: list[Callable[[int], None]]
 ) -> int:
     """Call `run` under MPI, in a job that may include the ranks of a solver."""
-
-    def start(world: Intracomm) -> int:
-        # This import needs MPI.
-        from gala_mpi.cli.solvers import on_learners
-
-        return on_learners(args, world, at_end, run)
-
-    return under_mpi(name, start, at_end)
+    return under_mpi(name, lambda world: on_learners(args, world, at_end, run), at_end)
 
 
 def _start_with_deadline(name: str, args: list[str]) -> int:
@@ -165,7 +164,7 @@ def _start_with_deadline(name: str, args: list[str]) -> int:
     command = COMMANDS[name]
     module = command.load()
     deadline_s: Any = args
-    if command.options:
+    if not command.is_old:
         deadline_s = getattr(module, command.options).deadline_s
         # A bad option is refused later, so that no rank waits for this one in MPI's start.
         with contextlib.suppress(UsageError):
@@ -176,10 +175,10 @@ def _start_with_deadline(name: str, args: list[str]) -> int:
 
 def _start_locally(name: str, args: list[str]) -> int:
     """Start a command without MPI, on the launcher's first process only."""
-    if not speaks_for_launcher():
+    if not is_first_process():
         return EXIT_OK
     command = COMMANDS[name]
-    if not command.options and name != "watch":
+    if command.is_old and name != "watch":
         text = command.load().report(args)
         text, code = text if isinstance(text, tuple) else (text, EXIT_OK)
         output.say(text)
@@ -205,14 +204,14 @@ def _start_report(name: str, args: list[str]) -> int:
     """Start `gala-mpi-analysis report`, which has its own options and help, and exits by itself."""
     from gala_analysis.__main__ import run
 
-    if speaks_for_launcher():
+    if is_first_process():
         run(name, ["--help" if arg == "--help-all" else arg for arg in args])
     return EXIT_OK
 
 
 def _print_once(text: str) -> int:
     """Print on one rank without starting MPI, which a login node may lack."""
-    if speaks_for_launcher():
+    if is_first_process():
         output.say(text)
     return EXIT_OK
 
@@ -236,28 +235,28 @@ COMMANDS = {
         summary="run a few steps of a simulator, and show its costs, ranges and errors",
         example="gala-mpi check --env Pendulum-v1",
         module="evaluation.check.command",
-        options="",
+        options="CheckOptions",
         start=_start_with_simulators,
     ),
     "doctor": Command(
         summary="examine MPI, the nodes and the file system before a run",
         example="mpirun -n 4 gala-mpi doctor",
         module="diagnostics.doctor.command",
-        options="",
+        options="DoctorOptions",
         start=_start_with_deadline,
     ),
     "status": Command(
         summary="show whether runs are active, or how they ended",
         example="gala-mpi status runs/pong",
         module="diagnostics.status",
-        options="",
+        options="StatusOptions",
         start=_start_locally,
     ),
     "watch": Command(
         summary="monitor a run live: curves, ranks and events",
         example="gala-mpi watch runs/pong",
         module="diagnostics.watch.command",
-        options="",
+        options="WatchOptions",
         start=_start_watching,
     ),
     "report": Command(
@@ -271,35 +270,35 @@ COMMANDS = {
         summary="measure a policy against baselines, plot an episode or record a video",
         example="gala-mpi eval runs/pong --baseline random --video pong.mp4",
         module="evaluation.eval.command",
-        options="",
+        options="EvalOptions",
         start=_start_with_simulators,
     ),
     "export": Command(
         summary="write a run's policy as C, an FMU, a Modelica block or ONNX",
         example="gala-mpi export runs/pong --out policy.onnx",
         module="export.command",
-        options="",
+        options="ExportOptions",
         start=_start_locally,
     ),
     "jobs": Command(
         summary="write job templates for Slurm, PBS and LSF",
         example="gala-mpi jobs init .",
         module="train.jobs.command",
-        options="",
+        options="JobsOptions",
         start=_start_locally,
     ),
     "topology": Command(
         summary="describe and draw a communication graph",
         example="gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png",
         module="diagnostics.topology.command",
-        options="",
+        options="TopologyOptions",
         start=_start_locally,
     ),
     "bench": Command(
         summary="measure what an exchange costs, beside memcpy and all-reduce",
         example="mpirun -n 2 gala-mpi bench",
         module="diagnostics.bench.command",
-        options="",
+        options="BenchOptions",
         start=_start_with_deadline,
     ),
 }

@@ -6,23 +6,27 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.cli.arguments import peek_flags
 from gala_mpi.cli.job import refuse
-from gala_mpi.envs.solvers.solver_protocol import SOLVER
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.settings import EnvironmentConfig
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
+    from mpi4py import MPI
 
 
 def on_learners(
     args: list[str],
-    world: Intracomm,
+    world: MPI.Intracomm,
     at_end: list[Callable[[int], None]],
-    run: Callable[[list[str], Intracomm], int],
+    run: Callable[[list[str], MPI.Intracomm], int],
 ) -> int:
-    """The exit code of `run` on the ranks that belong to no solver. Collective. `at_end` will close the solver."""
+    """Run a command on the ranks that belong to no MPI solver, and return its exit code. Collective.
+
+    Args:
+        args: The command's arguments.
+        world: All ranks of the job.
+        at_end: The list of what is called with the exit code. The closing of the solver is added to it.
+        run: The command. It takes its arguments and the communicator of the learning ranks.
+    """
     # Its import starts MPI, which a dry run does without.
     from gala_mpi.envs.solvers.solver_launch import Launch
 
@@ -40,6 +44,10 @@ def on_learners(
 
 def _for_solver(args: list[str]) -> list[str]:
     """Name the solver as the environment. Raises ConfigError if `args` name another."""
+    from gala_mpi.cli.arguments import peek_flags
+    from gala_mpi.envs.solvers.solver_protocol import SOLVER
+    from gala_mpi.settings import EnvironmentConfig
+
     given = peek_flags(EnvironmentConfig, args)
     if "env_command" in given or given.get("env", SOLVER) != SOLVER:
         reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"

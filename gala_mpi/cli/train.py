@@ -26,7 +26,7 @@ __all__ = ["check", "flags", "parse", "run"]
 
 
 def flags(args: list[str]) -> dict[str, Any]:
-    """The settings that `args` give, by name. Raises UsageError."""
+    """Return the settings that `args` give, by name. Raises UsageError."""
     given = read_flags(TrainOptions, "train", args)
     if given.pop("ranks", None) is not None:
         raise ConfigError.because("ranks", "it needs --dry-run; start a job of N ranks with mpirun -n N")
@@ -35,7 +35,7 @@ def flags(args: list[str]) -> dict[str, Any]:
 
 
 def parse(args: list[str]) -> TrainConfig:
-    """The configuration that `args` describe, before anything is derived for the ranks. Raises UsageError."""
+    """Return the configuration that `args` describe for one rank, without its checks. Raises UsageError."""
     return resolve(flags(args)).settings.config
 
 
@@ -46,7 +46,15 @@ def run(
     at_end: list[Callable[[int], None]],
     callbacks: Sequence[Callback] = (),
 ) -> int:
-    """Train; returns the exit code. Collective. What it adds to `at_end` is to be told the code that is the run's."""
+    """Train, and return the exit code. Collective.
+
+    Args:
+        args: The command's arguments.
+        comm: The ranks of the job that belong to no solver.
+        stop: The request to stop, which signals set.
+        at_end: The list of what must be called with the job's exit code. The run adds to it.
+        callbacks: Further callbacks of this rank.
+    """
     started = Launch(lambda: read_or_open(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:

@@ -1,4 +1,4 @@
-"""The values of --max-action-change: one for all actuators, or one for each. Local."""
+"""The values of --max-action-change: one for all actuators, or one for each."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ UNLIMITED = 1e100
 
 
 def checked_changes(given: Sequence[float]) -> tuple[float, ...]:
-    """The values as they are stored; none if they limit nothing. Raises ConfigError."""
+    """Return the limits as they are stored, or none if they limit nothing. Raises ConfigError."""
     for value in given:
         if not value > 0:
             raise ConfigError("max_action_change", value, "a change above 0, or inf for an action without a limit")
@@ -21,7 +21,7 @@ def checked_changes(given: Sequence[float]) -> tuple[float, ...]:
 
 
 def same_changes(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Whether two settings mean the same limits, but for the rounding of a rate times a period."""
+    """Tell whether two settings mean the same limits, but for the rounding of a rate times a period."""
     if len(one) == 1 and other:
         one = [*one] * len(other)
     if len(other) == 1 and one:
@@ -30,5 +30,5 @@ def same_changes(one: Sequence[float], other: Sequence[float]) -> bool:
 
 
 def changes_in_words(changes: Sequence[float]) -> str:
-    """As the flag takes them, or "none"."""
+    """Format the limits as the flag takes them, or as "none"."""
     return " ".join(f"{value:.15g}" if value < UNLIMITED else "inf" for value in changes) or "none"

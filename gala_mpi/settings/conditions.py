@@ -16,7 +16,7 @@ NOMINAL = "nominal"
 
 @dataclass(frozen=True)
 class Condition:
-    """A named variant of an environment, with the same spaces.
+    """A named version of an environment, with the same spaces.
 
     Attributes:
         changes: Texts key=value from the options: arguments of the environment, or keys of its task file. They go over
@@ -40,7 +40,7 @@ class Condition:
         return {key: keyword(f"value={value}")[1] for key, _, value in parts}
 
     def refusal(self, reason: str) -> ConfigError:
-        """The error that says what is wrong with it."""
+        """Return the error that says what is wrong with it."""
         return ConfigError.because(_setting(self.unseen), f"{self.name}: {reason}")
 
 
@@ -49,7 +49,7 @@ def _setting(unseen: bool) -> str:
 
 
 def parse_conditions(texts: Iterable[str], *, unseen: bool = False) -> list[Condition]:
-    """The conditions that the values of one option give, in their order. Raises ConfigError."""
+    """Parse the values of --condition or --unseen-condition, in their order. Raises ConfigError."""
     changes: dict[str, dict[str, str]] = {}
     for text in texts:
         name, colon, change = text.partition(":")
@@ -67,7 +67,7 @@ def parse_conditions(texts: Iterable[str], *, unseen: bool = False) -> list[Cond
 
 
 def combined(trained: Sequence[str], unseen: Sequence[str], known: Sequence[Condition] = ()) -> list[Condition]:
-    """The conditions of both options, and the `known` ones; those of training come first. Raises ConfigError.
+    """Join the conditions of both options and the `known` ones, with those of training first. Raises ConfigError.
 
     There is always one for training. If `trained` names any, the other known ones are unseen.
     """
@@ -78,16 +78,16 @@ def combined(trained: Sequence[str], unseen: Sequence[str], known: Sequence[Cond
             raise one.refusal("it is a --condition too; rename one of them")
         given[one.name] = _over(by_name, one)
     others = [replace(one, unseen=one.unseen or bool(trained)) for one in known if one.name not in given]
-    found = sorted([*others, *given.values()], key=lambda one: one.unseen)
-    if found and not found[0].unseen:
-        return found
-    if any(one.name == NOMINAL for one in found):
+    conditions = sorted([*others, *given.values()], key=lambda one: one.unseen)
+    if conditions and not conditions[0].unseen:
+        return conditions
+    if any(one.name == NOMINAL for one in conditions):
         raise Condition(NOMINAL, unseen=True).refusal("no condition is left for training; name one with --condition")
-    return [Condition(NOMINAL), *found]
+    return [Condition(NOMINAL), *conditions]
 
 
 def _over(known: dict[str, Condition], given: Condition) -> Condition:
-    """The `given` condition, with the changes of its known namesake."""
+    """Put the changes of the `given` condition over those of the known one of its name."""
     if given.name in known:
         changes = {text.partition("=")[0]: text for text in (*known[given.name].changes, *given.changes)}
         return replace(given, changes=tuple(changes.values()))

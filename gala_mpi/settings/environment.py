@@ -16,7 +16,7 @@ from gala_mpi.settings.ranges import above_zero, at_least, fraction
 
 
 def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:
-    """The keys of an environment's info that are recorded, given those of --log-info."""
+    """Return the keys of an environment's info that are recorded, given those of --log-info."""
     return tuple(dict.fromkeys(("is_success", *log_info)))
 
 
@@ -66,7 +66,7 @@ class EnvironmentConfig:
     """Groups of equal size in which a rank's simulators step. With 2, a GPU chooses actions for one group while the
     other steps. On a CPU more than 1 gains nothing."""
     workers: int = 0
-    """Processes that step a rank's simulators, each on its own core. Each simulator group has so many. 0: the rank
+    """Processes that step a rank's simulators, each on its own core. Each simulator group has this number. 0: the rank
     steps them itself. Workers pay off if the simulators take longer than the network."""
     ranks_per_simulator: int = 1
     """MPI ranks that run each simulator together, if the environment is itself an MPI program. It gets their
@@ -106,7 +106,7 @@ class EnvironmentConfig:
     max_correction: float = 0.25
     """With --base-controller: the largest correction either way, as a share of each action's range."""
     history: int = 0
-    """Show the policy so many of the observation's last changes too, and as many of its own last actions. Use it if
+    """Show the policy this number of the observation's last changes too, and of its own last actions. Use it if
     the sensors miss a part of the state, such as velocities, or if actions take effect late. Not for images."""
     action_history: int | None = None
     """The last actions that the policy sees, if not as many as --history. Cover the plant's dead time."""
@@ -126,7 +126,7 @@ class EnvironmentConfig:
     the task file. Repeat the option for each key and each condition. A name alone is one of the task file's, or
     nominal: the environment as it is. The simulators take the conditions in turn, and eval reports each."""
     unseen_condition: Repeated = ()
-    """The same for a condition that only eval plays."""
+    """An operating condition that only eval runs, written as for --condition."""
     float32_history: Stored[bool] = False
     """Whether a history rounds observations to float32 first, as that of a policy from before format 5 does."""
 

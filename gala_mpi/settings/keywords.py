@@ -29,15 +29,15 @@ class Identity(Protocol):
 
     @property
     def index(self) -> int:
-        """For {index}."""
+        """The number for {index}."""
 
     @property
     def seed(self) -> int:
-        """For {seed}."""
+        """The number for {seed}."""
 
     @property
     def folder(self) -> object:
-        """For {folder}. It is read only if that is used."""
+        """The path for {folder}. It is read only if that is used."""
 
 
 @dataclass(frozen=True)
@@ -48,21 +48,21 @@ class _Marked:
 
 
 def filled(text: str, identity: Identity) -> str:
-    """`text` with its placeholders replaced. One in double braces loses a pair, and stays."""
+    """Replace the placeholders in `text`. One in double braces loses a pair, and stays."""
 
-    def replacement(found: re.Match[str]) -> str:
-        if found["escaped"]:
-            return found[0][1:-1]
-        if found["number"]:
-            return str(getattr(identity, found["number"]) + int(found["offset"] or 0))
+    def replacement(match: re.Match[str]) -> str:
+        if match["escaped"]:
+            return match[0][1:-1]
+        if match["number"]:
+            return str(getattr(identity, match["number"]) + int(match["offset"] or 0))
         return str(identity.folder)
 
     return ESCAPED_OR_NOT.sub(replacement, text)
 
 
 def has_placeholder(text: str) -> bool:
-    """Whether `text` differs from simulator to simulator."""
-    return any(not found["escaped"] for found in ESCAPED_OR_NOT.finditer(text))
+    """Tell whether `text` differs from simulator to simulator."""
+    return any(not match["escaped"] for match in ESCAPED_OR_NOT.finditer(text))
 
 
 def _with_folder(value: Any, identity: Identity) -> Any:
@@ -76,14 +76,14 @@ def _with_folder(value: Any, identity: Identity) -> Any:
 
 
 class _JsonWords(ast.NodeTransformer):
-    """Lets JSON's constants stand beside Python's tuples."""
+    """A transformer that lets JSON's constants stand beside Python's tuples."""
 
     def visit_Name(self, node: ast.Name) -> ast.expr:
         return ast.Constant(JSON_WORDS[node.id]) if node.id in JSON_WORDS else node
 
 
 def value_of(text: str) -> Any:
-    """The value of JSON or of a Python literal; else the text itself.
+    """Parse JSON or a Python literal. Any other text is returned as it is.
 
     Raises ValueError if the text is in brackets and is neither: that is a typing error more often than a string.
     """
@@ -102,14 +102,14 @@ def value_of(text: str) -> Any:
 
 
 def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
-    """Name and value of key=value, for the simulator of this `identity` if one is given. Raises ConfigError."""
+    """Parse key=value, for the simulator of this `identity` if one is given. Raises ConfigError."""
     name, equals, value = text.partition("=")
     if not equals or not name.isidentifier():
         raise ConfigError("env_kwargs", text, "key=value, such as gravity=-5")
     identity = identity or _Marked(folder="{folder}")
     try:
-        found = value_of(filled(value, _Marked(identity.index, identity.seed)))
-        return name, _with_folder(found, identity) if "{folder}" in value else found
+        parsed = value_of(filled(value, _Marked(identity.index, identity.seed)))
+        return name, _with_folder(parsed, identity) if "{folder}" in value else parsed
     except ValueError as error:
         remedy = f"check its brackets and quotes, or pass a string as '{name}=\"...\"'"
         raise ConfigError.because("env_kwargs", f"{name}: {value!r:.80} is {error}; {remedy}") from error
@@ -121,13 +121,13 @@ def merged_keywords(earlier: Iterable[str], later: Iterable[str]) -> tuple[str, 
 
 
 def unquoted(text: str) -> str:
-    """The JSON or repr of a value in a table or dict, where a string that is only {index} or {seed} is that number."""
+    """Remove the quotes around a lone {index} or {seed} in the JSON or repr of a value, so that it gives a number."""
     alone = rf"""(?:^|(?<=[(\[])|(?<=[:,] ))(["'])({PLACEHOLDER.pattern})\1(?=$|[,)\]}}])"""
-    return re.sub(alone, lambda found: found[2] if found["number"] else found[0], text)
+    return re.sub(alone, lambda match: match[2] if match["number"] else match[0], text)
 
 
 def as_keyword(name: str, value: object, *, exact: bool) -> str:
-    """The key=value that gives an equal value back, and if `exact`, one of the same types. Raises ConfigError."""
+    """Format a key=value that parses to an equal value, and if `exact`, to the same types. Raises ConfigError."""
     # Only Python has tuples, and only JSON has infinity.
     for spell in (json.dumps, repr):
         with contextlib.suppress(ValueError, TypeError):

@@ -1,4 +1,4 @@
-"""Limits on the sizes of a run, checked before anything is allocated. Local.
+"""Limits on the sizes of a run, checked before anything is allocated.
 
 They are far above what trains well, and catch a mistyped number before it exhausts a node. They are not part of the
 configuration's own checks, because a stored run must open whatever its sizes are.
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.config import TrainConfig
 
 SIMULATORS = 2**16
 GROUPS = 2**8
@@ -24,9 +24,12 @@ CORE_SIZE = 2**12
 
 
 def _excesses(config: TrainConfig, most_simulators: int) -> Iterator[tuple[str, str]]:
-    environment, hidden, steps = config.environment, config.policy.hidden, config.learner.rollout_steps
-    simulators, groups = environment.simulators, environment.simulator_groups
-    for name, found, limit, what in (
+    environment = config.environment
+    hidden = config.policy.hidden
+    steps = config.learner.rollout_steps
+    simulators = environment.simulators
+    groups = environment.simulator_groups
+    for name, size, limit, what in (
         ("simulators", simulators, most_simulators, "simulators"),
         ("simulator_groups", groups, GROUPS, "groups"),
         ("workers", min(environment.workers * groups, simulators), WORKERS, "worker processes"),
@@ -37,8 +40,8 @@ def _excesses(config: TrainConfig, most_simulators: int) -> Iterator[tuple[str, 
         ("hidden", sum(left * right for left, right in pairwise(hidden)), WEIGHTS, "weights between hidden layers"),
         ("core_size", config.policy.core_size, CORE_SIZE, "units"),
     ):
-        if found > limit:
-            yield name, f"{found:,} {what} exceed the limit of {limit:,} per rank; use fewer"
+        if size > limit:
+            yield name, f"{size:,} {what} exceed the limit of {limit:,} per rank; use fewer"
 
 
 def check_limits(config: TrainConfig, resumed: TrainConfig | None = None, most_simulators: int = SIMULATORS) -> None:

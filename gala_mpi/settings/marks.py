@@ -1,11 +1,13 @@
-"""Annotations that say how a setting is given. A function in `Annotated[str, ...]` lists its choices at run time."""
+"""Annotations that say how a setting is given."""
 
 from typing import Annotated, TypeVar
 
 T = TypeVar("T")
-POSITIONAL, REPEATED, STORED = "positional", "repeated", "stored"
+POSITIONAL = "positional"
+REPEATED = "repeated"
+STORED = "stored"
 Positional = Annotated[T, POSITIONAL]
 # An attribute of a stored policy, which has no flag or keyword.
 Stored = Annotated[T, STORED]
-# Given again and again, one value each time.
+# A list whose flag is repeated, with one value each time.
 Repeated = Annotated[tuple[str, ...], REPEATED]

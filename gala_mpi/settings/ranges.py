@@ -6,7 +6,7 @@ from gala_mpi.errors import ConfigError
 
 
 def at_least(section: object, lowest: float, *names: str, below: int = 2**63) -> None:
-    """These settings must be at least `lowest` and below `below`, or None."""
+    """Raise ConfigError unless each named setting is None, or at least `lowest` and below `below`."""
     for name in names:
         value = getattr(section, name)
         if value is not None and not lowest <= value < below:
@@ -15,7 +15,7 @@ def at_least(section: object, lowest: float, *names: str, below: int = 2**63) ->
 
 
 def above_zero(section: object, *names: str) -> None:
-    """These settings must be finite and positive, or None."""
+    """Raise ConfigError unless each named setting is None, or finite and positive."""
     for name in names:
         value = getattr(section, name)
         if value is not None and not 0 < value < float("inf"):
@@ -23,7 +23,7 @@ def above_zero(section: object, *names: str) -> None:
 
 
 def fraction(section: object, *names: str) -> None:
-    """These settings must be from 0 to 1."""
+    """Raise ConfigError unless each named setting is from 0 to 1."""
     for name in names:
         value = getattr(section, name)
         if not 0 <= value <= 1:

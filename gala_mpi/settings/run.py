@@ -54,7 +54,7 @@ class RunConfig:
     eval_greedy: bool = True
     """Evaluations during training take the likeliest actions, as an exported policy does. Without it they sample."""
     eval_simulators: Literal["auto", "new", "own"] = "auto"
-    """Where evaluations during training are played. new: on further simulators. own: on those of training, between
+    """Where evaluations during training run. new: on further simulators. own: on those of training, between
     their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task
     file where that is so, unless it holds starts out for evaluation; else new."""
 

@@ -36,12 +36,19 @@ def edges_of(folder: Path, data: str | bytes):
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
 def test_any_common_encoding_and_line_end_is_read(encoding: str, end: str, tmp_path: Path) -> None:
     preset = tmp_path / "mine.TOML"
     preset.write_bytes("[run]\n\nseed = 7 # café".replace("\n", end).encode(encoding))
     assert load_preset(str(preset)).run.seed == 7
     assert edges_of(tmp_path, "0 1\n\n1 2 # café\n2 0\n".replace("\n", end).encode(encoding)) == UNIFORM
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])
+def test_a_rare_encoding_is_refused_with_the_remedy(encoding: str, tmp_path: Path) -> None:
+    (tmp_path / "mine.toml").write_bytes(b"[run]\nseed = 7".decode().encode(encoding))
+    with pytest.raises(ConfigError, match=r"encoding; save it as .* UTF-8"):
+        load_preset(str(tmp_path / "mine.toml"))
 
 
 @pytest.mark.parametrize(

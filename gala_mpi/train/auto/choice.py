@@ -1,4 +1,7 @@
-"""The settings of a run that may leave its algorithm open. Local: one rank chooses, and sends the result to all."""
+"""--algorithm auto: it finds the candidates, tries the simulator, and applies a rule.
+
+One rank chooses, and sends the result to all. docs/results/budgets.md has the rule's scores.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,14 @@ from gala_mpi.envs.seeding import keeping_globals, seed_at_start
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import AUTO, foreign_settings, spec_for
+from gala_mpi.settings.algorithms import AUTO, foreign_settings
 from gala_mpi.settings.environment import named_environment
 from gala_mpi.settings.resolve import with_file
-from gala_mpi.train.auto import rule
-from gala_mpi.train.auto.probe import make_probe, play
+from gala_mpi.settings.schema import flag_name
+from gala_mpi.train.auto.probe import make_probe, run_probe
+from gala_mpi.train.auto.rule import CANDIDATES, PPO, Behaviour, budget, choose, is_many
 from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.settings.defaults import check_spaces
 from gala_mpi.train.settings.resolve import Resolution, learning_ranks, resolve, saved_run, trained_run
 from gala_mpi.units import count_of
 
@@ -30,21 +35,31 @@ SOURCE = "chosen by --algorithm auto"
 def read_or_open(
     given: Mapping[str, Any], size: int, base: TrainConfig | None = None, *, dry: bool = False
 ) -> Resolution | OpenChoice:
-    """As `read_settings`, unless the algorithm is still to be chosen. No simulator is made. Raises ConfigError."""
+    """Read a run's settings, or prepare the choice if its algorithm is open. No simulator is made.
+
+    Args:
+        given: The values of the flags or keywords, by name.
+        size: The number of ranks in the job.
+        base: A configuration that takes the place of a preset.
+        dry: Whether this is a dry run, which may lack what only a job has.
+
+    Raises:
+        ConfigError: The run cannot start with these settings.
+    """
     algorithm = given.get("algorithm")
     if algorithm != AUTO and (algorithm is not None or not named_environment(with_file(given)).chooses_algorithm):
         return read_settings(given, size, base, dry=dry)
     given = {name: value for name, value in given.items() if name != "algorithm"}
     if not (owner := _owner(with_file(given), base)):
         return OpenChoice(given, size, dry=dry)
-    found = read_settings(given, size, base, dry=dry)
+    resolution = read_settings(given, size, base, dry=dry)
     if algorithm == AUTO:
-        found.notes.append(f"auto: {found.settings.values['algorithm']}, because {owner} has that algorithm")
-    return found
+        resolution.notes.append(f"auto: {resolution.settings.values['algorithm']}, because {owner} has that algorithm")
+    return resolution
 
 
 def _owner(given: Mapping[str, Any], base: TrainConfig | None) -> str | None:
-    """What supplies all settings, and so the algorithm too."""
+    """Name what supplies all settings, and so the algorithm too, if anything does."""
     if base is not None:
         return "the config"
     if given.keys() & {"preset", "algorithm"}:
@@ -83,40 +98,40 @@ class OpenChoice:
         self._first = next(iter(self._configs.values()))
 
     def limit(self, watchdog: Watchdog) -> AbstractContextManager[None]:
-        """The deadline of all of `decide`: the simulator is imported, made, reset, stepped twice and closed."""
+        """Set the deadline of `decide`, in which the simulator is imported, made, reset, stepped twice and closed."""
         limit_s = IMPORTS_WITHIN_S + 5 * self._first.environment.simulator_timeout_s
-        complaint = f"--algorithm auto: the trial of a simulator takes over {limit_s:g} s (--simulator-timeout-s)"
-        return watchdog.limit(limit_s, complaint)
+        message = f"--algorithm auto: the trial of a simulator takes over {limit_s:g} s (--simulator-timeout-s)"
+        return watchdog.limit(limit_s, message)
 
     def decide(self, watchdog: Watchdog | None = None) -> Resolution:
-        """As `read_settings`, with the reason among the notes. Raises ConfigError.
+        """Choose, and return the run's settings with the reason among their notes. Raises ConfigError.
 
         It may try a simulator, each of whose steps the `watchdog` bounds.
         """
         steps = self._given.get("total_steps")
-        suits_ppo = steps is not None and rule.PPO in self._configs and rule.is_many(steps, self._ranks)
-        seen = self._try_simulator(watchdog) if len(self._configs) > 1 and not suits_ppo else None
+        suits_ppo = steps is not None and PPO in self._configs and is_many(steps, self._ranks)
+        behaviour = self._try_simulator(watchdog) if len(self._configs) > 1 and not suits_ppo else None
         name = next(iter(self._configs))
         reasons = self._limits
         if len(self._configs) > 1:
-            name, reason = rule.choose(self._configs, steps, self._ranks, seen, self._given.get("time_limit_s"))
+            name, reason = choose(self._configs, steps, self._ranks, behaviour, self._given.get("time_limit_s"))
             reasons = [reason, *reasons]
 
         chosen: dict[str, Any] = {"algorithm": name}
-        if steps is None and name in rule.CANDIDATES:
-            chosen["total_steps"] = rule.budget(name, self._ranks)
-        found = read_settings({**self._flags, **chosen}, self._size, dry=self._dry)
-        found.settings.sources |= dict.fromkeys(chosen, SOURCE)
-        budget = count_of(found.settings.values["total_steps"], "step")
-        found.notes.append(f"auto: {name} for {budget}, because {'; '.join(reasons)}")
-        return found
+        if steps is None and name in CANDIDATES:
+            chosen["total_steps"] = budget(name, self._ranks)
+        resolution = read_settings({**self._flags, **chosen}, self._size, dry=self._dry)
+        resolution.settings.sources |= dict.fromkeys(chosen, SOURCE)
+        total = count_of(resolution.settings.values["total_steps"], "step")
+        resolution.notes.append(f"auto: {name} for {total}, because {'; '.join(reasons)}")
+        return resolution
 
     def _named_candidates(self) -> list[str]:
-        """That of --init-from, or those that use all the given flags."""
+        """Return the algorithm of --init-from, or else those that use all the given flags."""
         if folder := self._given.get("init_from"):
             self._limits.append("the run of --init-from has that algorithm")
             return [trained_run(folder).learner.algorithm]
-        unused = {name: self._unused_flags(name) for name in rule.CANDIDATES}
+        unused = {name: self._unused_flags(name) for name in CANDIDATES}
         self._limits += [f"{name} has no {flags[0]}" for name, flags in unused.items() if flags]
         if all(unused.values()):
             reason = f"no algorithm takes all these options ({', '.join(self._limits)}); leave some out, or name one"
@@ -125,10 +140,10 @@ class OpenChoice:
 
     def _unused_flags(self, algorithm: str) -> list[str]:
         names = [name for name in foreign_settings(algorithm) if self._given.get(name, False) is not False]
-        return [f"--{name.replace('_', '-')}" for name in names]
+        return [flag_name(name) for name in names]
 
-    def _try_simulator(self, watchdog: Watchdog | None) -> rule.Behaviour | None:
-        """Drop the candidates that its spaces rule out, and play it if that leaves a choice."""
+    def _try_simulator(self, watchdog: Watchdog | None) -> Behaviour | None:
+        """Drop the candidates that its spaces rule out, and step it if that leaves a choice."""
         environment = self._first.environment
         kind = kind_of(environment)
         # Other ranks would have to take part in such a simulator.
@@ -139,19 +154,19 @@ class OpenChoice:
         check_environment(environment)
         environment = replace(environment, **kind.limit_settings())
         timeout_s = environment.simulator_timeout_s
-        complaint = f"--algorithm auto: a step of the trial takes longer than {timeout_s:g} s (--simulator-timeout-s)"
-        step_limit = watchdog.limit(timeout_s, complaint, renewed=True) if watchdog else nullcontext()
+        message = f"--algorithm auto: a step of the trial takes longer than {timeout_s:g} s (--simulator-timeout-s)"
+        step_limit = watchdog.limit(timeout_s, message, renewed=True) if watchdog else nullcontext()
         with keeping_globals(), closing(make_probe(environment)) as simulators:
             self._drop_unfit(simulators)
             with step_limit:
-                return play(environment, simulators) if len(self._configs) > 1 else None
+                return run_probe(environment, simulators) if len(self._configs) > 1 else None
 
     def _drop_unfit(self, simulators: Simulators) -> None:
         refusals = {}
         for name, config in self._configs.items():
             try:
                 spaces = policy_spaces(config.environment, simulators.observations, simulators.actions)
-                spec_for(name).check_spaces(config, *spaces)
+                check_spaces(config, *spaces)
             except ConfigError as error:
                 refusals[name] = error
         self._configs = {name: config for name, config in self._configs.items() if name not in refusals}

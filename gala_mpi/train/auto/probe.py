@@ -1,4 +1,4 @@
-"""A short trial of one simulator before a run begins. Its steps are neither learned from nor counted. Local."""
+"""A short trial of one simulator before a run begins. Its steps are neither learned from nor counted."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ ACTION_DEVIATION = 0.25
 def make_probe(config: EnvironmentConfig) -> Simulators:
     """Make one simulator in a temporary folder, in a worker if training has any. Raises ConfigError."""
     recording = kind_of(config).recording_keywords
-    kept = tuple(text for text in config.env_kwargs if keyword(text, Instance())[0] not in recording)
-    single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1), env_kwargs=kept)
-    # Those of training give the warnings, which one for evaluation leaves out.
+    env_kwargs = tuple(text for text in config.env_kwargs if keyword(text, Instance())[0] not in recording)
+    single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1), env_kwargs=env_kwargs)
+    # A simulator for evaluation gives no warnings. Those of training will.
     simulators = make_simulators(single, 1, site=Site(evaluation=True))
     simulators.checks.skip_bounds()
     return simulators
 
 
-def play(config: EnvironmentConfig, simulators: Simulators) -> Behaviour:
+def run_probe(config: EnvironmentConfig, simulators: Simulators) -> Behaviour:
     """Take gentle random actions, which must be continuous and bounded. Raises ConfigError if the simulator fails.
 
     The first step is not timed: a solver may read its mesh or compile in it. Later resets count towards the steps.

@@ -1,4 +1,4 @@
-"""The configuration of a run, read and checked before anything is made. Local."""
+"""The reading and checking of a run's settings, before anything is made."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from gala_mpi.train.settings.own_simulators import evaluates_on_own
 from gala_mpi.train.settings.resolve import Resolution, learning_ranks, read_sources
 from gala_mpi.train.settings.surprises import unused
 
-# Of the 4,096 that a path may have; the rest is for the files of a run.
+# A path may have 4,096 bytes, and the files of a run need the rest.
 LONGEST_FOLDER = 3900
 LOSES_STATISTICS = {
     "NormalizeObservation": "--normalise-observations",
@@ -88,18 +88,19 @@ def _check_resume(config: TrainConfig, resumed: TrainConfig | None, folder: Path
 
 
 def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
-    """The configuration, if `size` ranks can run it as far as can be told before anything is made.
+    """Raise ConfigError if `size` ranks cannot run the configuration, or else return it with absolute paths.
 
-    It names an edge list wherever the run may go on from.
+    A run may be resumed from another working folder.
     """
-    name, per_simulator = config.exchange.topology, config.environment.ranks_per_simulator
+    name = config.exchange.topology
+    per_simulator = config.environment.ranks_per_simulator
     kind = kind_of(config.environment)
     kind.check_ranks()
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
     make_topology(name, size // per_simulator)
     if evaluates_on_own(config, size // per_simulator) and kind.holds_out:
-        log.warning("--eval-simulators own plays the starts of training; only gala-mpi eval plays the held-out ones")
+        log.warning("--eval-simulators own uses the starts of training; only gala-mpi eval uses the held-out ones")
     if name not in TOPOLOGIES:
         config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
     if config.run.init_from is not None:
@@ -110,7 +111,7 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
             if not Path(source).is_dir():
                 raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
     config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
-    _check_kept(config)
+    _check_storable(config)
     _refuse_lost_statistics(config)
     check_environment(config.environment, dry=dry)
     for condition in kind.conditions():
@@ -120,7 +121,12 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
         find_controller("base_controller", config.environment.base_controller)
     if config.record.tensorboard and find_spec("tensorboard") is None:
         raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
-    out, resume = config.record.out, config.run.resume
+    _check_folder(config.record.out, config.run.resume)
+    return config
+
+
+def _check_folder(out: Path | None, resume: Path | None) -> None:
+    """Raise ConfigError unless `resume` holds a run, or `out` can take a new one."""
     if out is not None and resume is not None:
         raise ConfigError.because("out", "--out and --resume are mutually exclusive; a resumed run keeps its folder")
     if resume is not None:
@@ -134,7 +140,6 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
             if out.is_dir() and holds_a_run(out):
                 remedy = "continue it with --resume, remove it, or choose another folder"
                 raise ConfigError.because("out", f"{str(out)!r} already holds a run; {remedy}")
-    return config
 
 
 def _refuse_lost_statistics(config: TrainConfig) -> None:
@@ -146,14 +151,14 @@ def _refuse_lost_statistics(config: TrainConfig) -> None:
             raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
 
 
-def _check_kept(config: TrainConfig) -> None:
+def _check_storable(config: TrainConfig) -> None:
     """Raise ConfigError if the run's folder could not keep the configuration, and give it back to --resume."""
-    kept = {name: value for name, value in flat_values(config).items() if name not in LEFT_OUT}
-    for name, value in kept.items():
+    stored = {name: value for name, value in flat_values(config).items() if name not in LEFT_OUT}
+    for name, value in stored.items():
         for text in map(str, value if isinstance(value, tuple) else [value]):
             if text != text.encode(errors="replace").decode():
                 raise ConfigError(name, text, "a text in UTF-8: it is kept in the run's folder")
     if len(as_toml(config).encode()) > CONFIG_BYTES:
-        name, value = max(kept.items(), key=lambda item: len(str(item[1])))
+        name, value = max(stored.items(), key=lambda item: len(str(item[1])))
         allowed = f"less text: all settings together may take {CONFIG_BYTES:,} bytes (pass large data in a file)"
         raise ConfigError(name, f"{str(value)[:40]}...", allowed)

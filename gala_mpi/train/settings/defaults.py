@@ -1,4 +1,4 @@
-"""Defaults that depend on the environment, the algorithm and the spaces. All local."""
+"""The defaults that depend on an environment's spaces."""
 
 from __future__ import annotations
 
@@ -20,22 +20,35 @@ REFERENCE_WIDTH = 64
 # What a convolutional or custom network counts as.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
-DENSE_EPOCHS, DENSE_MINIBATCHES = 12, 8
-# The ratio of its sides.
+DENSE_EPOCHS = 12
+DENSE_MINIBATCHES = 8
+# The largest ratio of a board's sides.
 LONGEST_BOARD = 1.5
 # With more inputs than these an actor fits the noise of its advantages. It slows in proportion, up to a limit.
-FEW_INPUTS, MOST_SLOWING = 16, 4
-# Of actor and critic. With more, a full relay group reads over 12 MB per rank and step.
+FEW_INPUTS = 16
+MOST_SLOWING = 4
+# The weights of actor and critic together. With more, a full relay group reads over 12 MB per rank and step.
 MOST_RELAYED_WEIGHTS = 100_000
 
 
+def check_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> None:
+    """Raise ConfigError for spaces that the algorithm cannot serve."""
+    # The others serve all spaces, and need not import torch to say so.
+    if spec_for(config.learner.algorithm).off_policy:
+        from gala_mpi.learning.algorithms.base import algorithm_class
+
+        algorithm_class(config.learner.algorithm).check_spaces(config, observations, actions)
+
+
 def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
-    """The configuration with the settings that `from_spaces` names chosen, and that list empty."""
-    policy, learner = config.policy, config.learner
+    """Choose the settings that `from_spaces` names, and empty that list."""
+    policy = config.policy
+    learner = config.learner
     is_new = config.run.resume is None and config.run.init_from is None
     if is_new and policy.network == "auto" and any(map(_may_be_misread, observations.parts)):
         policy = replace(policy, network=MLP)
-    custom, images = ":" in policy.network, any(part.sides is not None for part in observations.parts)
+    custom = ":" in policy.network
+    images = any(part.sides is not None for part in observations.parts)
     # Most pixels of boolean planes are rarely set. On many ranks a dense network learns little from them as they are.
     dense_planes = images and policy.network == MLP
     hidden = spec_for(learner.algorithm).hidden_widths(policy)
@@ -68,10 +81,11 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
 
 
 def _may_be_misread(part: Part) -> bool:
-    """Whether an image may be a board with more planes than rows, so that convolutions would run along its planes."""
+    """Tell whether an image may be a board with more planes than rows, so that convolutions would run along those."""
     if part.sides is None or len(part.shape) != 3:
         return False
-    channels, middle = part.channels_first[0], part.shape[1]
+    channels = part.channels_first[0]
+    middle = part.shape[1]
     outer_side = part.size // (channels * middle)
 
     def elongation(side: int) -> float:

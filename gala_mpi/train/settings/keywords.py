@@ -1,4 +1,4 @@
-"""The keywords of `train` as the mapping that flags give, with the same spellings and checks. Local."""
+"""The keywords of `train`, read with the same spellings and checks as flags."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def checked_config(config: object, given: Mapping[str, Any]) -> tuple[TrainConfi
 
 
 def stored_code(resume: object) -> list[tuple[str, str]]:
-    """The options that name code in the run to be resumed. What is wrong with that run is told when it is read."""
+    """Return the options that name code in the run to be resumed. A damaged run is refused later, when it is read."""
     if isinstance(resume, str | os.PathLike):
         with contextlib.suppress(ConfigError):
             return config.code if (config := saved_config(at_home("resume", Path(resume)))) else []
@@ -113,13 +113,14 @@ class Keywords:
         return os.fsdecode(value) if isinstance(value, os.PathLike) else value
 
     def _name(self, option: str, code: Callable[..., Any]) -> str:
-        """A callable keeps its stored name if it has only moved: from a notebook to a module, say."""
+        """Name a callable. It keeps its stored name if it has only moved, as from a notebook to a module."""
         name = provide(code)
         if name not in self.names:
             free = [old for flag, old in self._stored if flag == option and old not in self.names]
             if moved := next((old for old in free if _bare(old) == _bare(name)), None):
                 withdraw(name)
-                name, PROVIDED[moved] = moved, code
+                name = moved
+                PROVIDED[name] = code
             self.names.append(name)
         return name
 

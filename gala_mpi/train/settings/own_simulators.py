@@ -1,4 +1,4 @@
-"""--eval-simulators: whether evaluations during training are played on the simulators of training. Local."""
+"""Whether evaluations during training run on the simulators of training (--eval-simulators)."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from gala_mpi.settings import TrainConfig
 
 
 def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:
-    """Whether a job of so many learning ranks does. Raises ConfigError if it is told to, and cannot."""
+    """Tell whether the learning `ranks` evaluate on their own simulators. Raises ConfigError."""
     run = config.run
     if run.eval_every is None or run.eval_simulators == "new":
         return False
-    obstacle = _obstacle(config, ranks)
+    reason = _why_not_on_own(config, ranks)
     if run.eval_simulators == "auto":
         kind = kind_of(config.environment)
-        return obstacle is None and config.environment.is_task_file and not kind.holds_out
-    if obstacle:
-        raise ConfigError.because("eval_simulators", f"{obstacle}, or --eval-simulators new")
+        return reason is None and config.environment.is_task_file and not kind.holds_out
+    if reason:
+        raise ConfigError.because("eval_simulators", f"{reason}, or --eval-simulators new")
     return True
 
 
-def _obstacle(config: TrainConfig, ranks: int) -> str | None:
-    """A cause, and its remedy."""
+def _why_not_on_own(config: TrainConfig, ranks: int) -> str | None:
+    """Return why evaluations cannot run on the simulators of training, with the remedy."""
     if (count := config.environment.simulators) > 1:
         return f"own needs one simulator a rank, as the others would stand still, not {count}; give --simulators 1"
     if ranks > 1 and config.exchange.exchange == "allreduce":

@@ -1,8 +1,7 @@
-"""Warnings on settings that may not do what their user expects. Local."""
+"""Warnings on settings that change nothing in a run."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -10,34 +9,35 @@ from gala_mpi.envs.kinds.registry import other_kinds
 from gala_mpi.learning.algorithms.schedule import is_limited
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import foreign_settings, spec_for
+from gala_mpi.settings.schema import flag_name
 
-OF_RMSPROP = ("rmsprop_alpha", "rmsprop_epsilon")
-log = logging.getLogger(__name__)
+RMSPROP_SETTINGS = ("rmsprop_alpha", "rmsprop_epsilon")
 
 
 def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:
-    """Warnings on the `given` settings that change nothing on so many learning ranks."""
+    """Yield warnings on the `given` settings that change nothing on the learning `ranks`."""
     left = dict(given)
     if given.get("record_transitions") is False and spec_for(config.learner.algorithm).records_transitions(config):
         yield "--no-record-transitions: ignored because a resume refills the replay from them"
-    for names, why in _idle(config, ranks):
-        if flags := [f"--{name.replace('_', '-')}" for name in names if left.pop(name, False) is not False]:
+    for names, why in _unused_settings(config, ranks):
+        if flags := [flag_name(name) for name in names if left.pop(name, False) is not False]:
             yield f"{', '.join(flags)}: ignored because {why}"
 
 
 def ignored(config: TrainConfig, ranks: int) -> dict[str, str]:
-    """The settings that change nothing on so many learning ranks, each with the first reason."""
-    found = {name: why for names, why in reversed([*_idle(config, ranks)]) for name in names}
+    """Return the settings that change nothing on the learning `ranks`, each with the first reason."""
+    reasons = {name: why for names, why in reversed([*_unused_settings(config, ranks)]) for name in names}
     # A cap hides the rate's present value, but a far lower or higher one would count.
-    found.pop("learning_rate", None)
-    return found
+    reasons.pop("learning_rate", None)
+    return reasons
 
 
-def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
-    env, policy, learner = config.environment.env, config.policy, config.learner
+def _unused_settings(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], str]]:
+    policy = config.policy
+    learner = config.learner
     spec = spec_for(learner.algorithm)
     yield foreign_settings(learner.algorithm), f"--algorithm is {learner.algorithm}"
-    yield OF_RMSPROP if learner.optimiser == "adam" else spec.adam_settings, f"--optimiser is {learner.optimiser}"
+    yield RMSPROP_SETTINGS if learner.optimiser == "adam" else spec.adam_settings, f"--optimiser is {learner.optimiser}"
     if learner.learning_rate_scaling == "none":
         yield ("learning_rate_max",), "--learning-rate-scaling is none"
     if is_limited(config, ranks):
@@ -45,7 +45,7 @@ def _idle(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[str, ...], st
         starts_warmup = learner.learning_rate_warmup and not learner.warmup_from_zero
         yield ("learning_rate",), f"{limit}, once its warm-up is over" if starts_warmup else limit
     for kind in other_kinds(config.environment):
-        yield kind.settings, f"{env} is not {kind.title}"
+        yield kind.settings, f"{config.environment.env} is not {kind.title}"
     if config.run.eval_every is None:
         yield ("eval_episodes", "eval_greedy", "eval_simulators"), "--eval-every is not given"
     if config.environment.base_controller is None:
