@@ -126,7 +126,7 @@ def _kept_apart(
     if not isolated:
         info = kind_of(config).describe()
         # Without workers, such a simulator steps through MPI or in a vector of its own.
-        can_try = info.may_share_state and (config.workers > 0 or info.can_use_workers)
+        can_try = info.may_share_state and (config.workers > 0 or not info.obstacle_to_workers)
         with contextlib.suppress(SharedStateError):
             return build(_with_enough_workers(config, info.most_per_process), tries=isolated is None and can_try)
     config = replace(config, workers=len(config.groups[0]))

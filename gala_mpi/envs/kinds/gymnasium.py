@@ -15,7 +15,7 @@ from gymnasium.envs.registration import EnvSpec
 
 from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
 from gala_mpi.envs.instance import Instance, making
-from gala_mpi.envs.kinds.kind import EnvInfo, Group, Kind, Traits, instance_options, training_conditions
+from gala_mpi.envs.kinds.kind import CALLS_MPI, EnvInfo, Group, Kind, Traits, instance_options, training_conditions
 from gala_mpi.envs.kinds.python_names import check_name, find_spec, make_named
 from gala_mpi.envs.own_vector import OwnVectorEnv
 from gala_mpi.envs.rows import RowVectorEnv
@@ -56,12 +56,13 @@ class Gymnasium(Kind):
         """Read what the id is registered with."""
         spec = find_spec(self.config.env)
         limit = self._with_step_limit(instance_options(self, Instance())).get("max_episode_steps")
+        # A worker would step the single environment, and not the vector that training steps.
+        own_vector = "it has a vector implementation of its own" if spec.vector_entry_point else ""
         return EnvInfo.truncated_after(
             limit or spec.max_episode_steps,
             reward_threshold=None if spec.reward_threshold is None else float(spec.reward_threshold),
             may_share_state=not _is_built_in(spec),
-            # A worker would step the single environment, and not the vector that training steps.
-            can_use_workers=not (spec.vector_entry_point or self.traits.calls_mpi),
+            obstacle_to_workers=CALLS_MPI if self.traits.calls_mpi else own_vector,
         )
 
     def derive_settings(self, stored_env: str | None) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from gala_mpi.settings.limits import SIMULATORS
 
 Env = gymnasium.Env[Any, Any]
 MakeEnv = Callable[[EnvironmentConfig], Env]
+CALLS_MPI = "it cannot leave the process"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,8 +47,7 @@ class Traits:
         computes_elsewhere: Whether a step only waits for another program, so that a thread can take it while the rank
             learns. That program must get the reaper's mark when it is started, as a `SolverProcess` does.
         calls_mpi: Whether a simulator uses the rank's MPI, so that it cannot move into a child process.
-        can_be_remade: Whether a simulator can be closed and made again, after a failure or for an evaluation. If not,
-            a rank has a single simulator for evaluations.
+        can_be_remade: Whether a simulator can be closed and made again, after a failure or for an evaluation.
         restart_advice: What the error of a step adds if --max-env-restarts cannot cover it; None if it can.
         forgets_episodes: Whether a simulator keeps nothing between episodes. Then a worker whose memory has grown may
             be replaced.
@@ -82,6 +82,11 @@ class Traits:
     frames_per_step: int = 0
     is_bare_solver: bool = False
 
+    @property
+    def evaluation_simulators(self) -> int | None:
+        """How many simulators a rank has for evaluations, unless it is as many as for training."""
+        return None if self.can_be_remade else 1
+
     # BEGIN OLD NAMES
     @property
     def settings(self) -> tuple[str, ...]:
@@ -104,7 +109,7 @@ class EnvInfo:
         reward_threshold: The return at which the environment counts as solved.
         known_reward: What a formula says of the reward, in the policy's observations and actions.
         may_share_state: Whether two simulators in one process may disturb each other, as through global variables.
-        can_use_workers: Whether a simulator may be moved into a worker although the user has not asked for that.
+        obstacle_to_workers: Why a simulator cannot be moved into a worker unasked, as a clause; empty if it can.
         most_per_process: How many simulators one process can hold. More get as many workers as they need.
         evaluation_starts: The number of distinct episodes that a controller can meet in an evaluation, if that is
             known. Consecutive seeds must then take these starts in turn, and nothing else may be random.
@@ -116,7 +121,7 @@ class EnvInfo:
     reward_threshold: float | None = None
     known_reward: KnownReward | None = None
     may_share_state: bool = True
-    can_use_workers: bool = True
+    obstacle_to_workers: str = ""
     most_per_process: int | None = None
     evaluation_starts: int | None = None
     holds_out: bool = False

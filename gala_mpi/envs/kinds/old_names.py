@@ -58,6 +58,4 @@ def old_member(kind: Any, name: str) -> Any:
     }
     if name in methods:
         return methods[name]
-    if name == "obstacle_to_workers":
-        return not kind.describe().can_use_workers
     return getattr(t if hasattr(t, name) else kind.describe(), name)

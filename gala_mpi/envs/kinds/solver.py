@@ -10,6 +10,7 @@ from typing import Any
 
 from gala_mpi.envs.instance import FOLDER, Instance
 from gala_mpi.envs.kinds.kind import (
+    CALLS_MPI,
     EnvInfo,
     Group,
     Kind,
@@ -60,7 +61,8 @@ class _LinkedSolver(Kind):
 
     def describe(self) -> EnvInfo:
         """Say that instances share nothing, as each is a program of its own."""
-        return replace(super().describe(), may_share_state=False, can_use_workers=not self.traits.calls_mpi)
+        obstacle = CALLS_MPI if self.traits.calls_mpi else ""
+        return replace(super().describe(), may_share_state=False, obstacle_to_workers=obstacle)
 
     def check(self, *, dry: bool = False) -> None:
         """Refuse what only an environment in Python takes."""

@@ -6,7 +6,6 @@ import fcntl
 import os
 import signal
 import subprocess
-import sys
 import uuid
 import weakref
 from collections.abc import Mapping, Sequence
@@ -14,7 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from gala_mpi.envs.workers.descendants import OWNERS_VARIABLE, Processes, descendants, kill, running, start_time
-from gala_mpi.envs.workers.reaper import HEARD, own_reaper, signals_blocked
+from gala_mpi.envs.workers.reaper import own_reaper
 
 # By these a program would take itself for a rank, should the user's code begin MPI in it.
 LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD", "I_MPI_PMI", "SLURM_STEP_ID", "SLURM_STEPID", "SLURM_STEP_NUM_TASKS")
@@ -85,25 +84,3 @@ class ProcessTree:
 def _close_all(*fds: int) -> None:
     for fd in fds:
         os.close(fd)
-
-
-def start_python(program: str, fds: Sequence[int]) -> ProcessTree:
-    """Run `program` with the arguments `fds`, this process's id and `sys.path`. It must call `follow_parent`.
-
-    Raises OSError.
-    """
-    words = [sys.executable, "-c", program, *map(str, fds), str(os.getpid()), *sys.path]
-    # The child hears these signals once it knows what to do.
-    with signals_blocked():
-        return ProcessTree(words, fds, child_environment())
-
-
-def follow_parent(parent: int) -> bool:
-    """In such a child: leave signals to the rank. False if that has died already."""
-    if os.getppid() != parent:
-        return False
-    for number in HEARD:
-        # Not ignored: programs that a simulator starts would ignore them too.
-        signal.signal(number, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
-    return True

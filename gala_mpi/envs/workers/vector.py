@@ -27,7 +27,6 @@ from gala_mpi import output
 from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
 from gala_mpi.envs.workers.channel import CLOSE_WITHIN_S, STACK_WITHIN_S, ChildProcess, LostWorkerError
-from gala_mpi.envs.workers.channel import WorkerError as WorkerError
 from gala_mpi.envs.workers.descendants import private_bytes
 from gala_mpi.envs.workers.worker import BeforeReset, Made, Maker, Requests, row_of
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
