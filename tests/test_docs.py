@@ -17,20 +17,12 @@ from conftest import ROOT
 
 import gala_mpi
 from gala_mpi.cli import dry_run
-from gala_mpi.cli.train_options import TrainOptions
-from gala_mpi.diagnostics.bench.command import BenchOptions
-from gala_mpi.diagnostics.doctor.command import DoctorOptions
-from gala_mpi.diagnostics.status import StatusOptions
-from gala_mpi.diagnostics.topology.command import TopologyOptions
-from gala_mpi.diagnostics.watch.command import WatchOptions
-from gala_mpi.evaluation.check.command import CheckOptions
-from gala_mpi.evaluation.eval.options import EvalOptions
-from gala_mpi.export.command import ExportOptions
+from gala_mpi.cli import main as cli
+from gala_mpi.cli.arguments import group_settings, synopsis
 from gala_mpi.gossip.topology import TOPOLOGIES
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.runs.resume import FIXED
 from gala_mpi.runs.schema import READING, TABLES
-from gala_mpi.settings import settings
 from gala_mpi.settings.files import load_preset
 from gala_mpi.settings.spellings import ALIASES
 
@@ -57,25 +49,15 @@ OTHERS = {
     *("gpus", "gres", "mem", "mem-per-gpu"),
     *("solver-dir", "help-all"),
 }
-COMMANDS = {
-    "train": TrainOptions,
-    "check": CheckOptions,
-    "doctor": DoctorOptions,
-    "status": StatusOptions,
-    "watch": WatchOptions,
-    "eval": EvalOptions,
-    "export": ExportOptions,
-    "topology": TopologyOptions,
-    "bench": BenchOptions,
-}
+COMMANDS = {name: command for name, command in cli.COMMANDS.items() if name not in ("report", "inspect", "jobs")}
 SOURCES = "gala_mpi|tests|jobs|containers|benchmarks|analysis|src|docs|examples"
 
 
 @functools.cache
 def options_of(command: str) -> set[str]:
     """Those of a command of gala-mpi."""
-    found = settings.sections(COMMANDS[command])
-    names = {name for section in found for one in section.settings for name in re.findall(r"--([a-z-]+)", one.name)}
+    found = group_settings(getattr(COMMANDS[command].load(), COMMANDS[command].options)).values()
+    names = {name for section in found for one in section for name in re.findall(r"--([a-z-]+)", synopsis(one))}
     return names | {alias.replace("_", "-") for name in names for alias in ALIASES.get(name.replace("-", "_"), ())}
 
 

@@ -34,7 +34,7 @@ class Command:
     Attributes:
         summary: Its line in `gala-mpi --help`.
         example: A call of it, for the same list.
-        module: The module below `gala_mpi` that has its description `HELP`, its options and its function `run`.
+        module: The module that has its description `HELP`, its options and its function `run`.
         options: The name of the dataclass of its options.
         start: What parses its arguments and calls `run`. It takes the command's name and arguments, and returns the
             exit code.
@@ -53,7 +53,7 @@ class Command:
 
     def load(self) -> ModuleType:
         """Import the command's module."""
-        return importlib.import_module(f"gala_mpi.{self.module}")
+        return importlib.import_module(self.module)
 
 
 def main() -> NoReturn:
@@ -220,42 +220,42 @@ COMMANDS = {
     "train": Command(
         summary="train a policy; the command may be left out",
         example="mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong",
-        module="cli.train_options",
+        module="gala_mpi.cli.train_options",
         options="TrainOptions",
         start=_start_training,
     ),
     "inspect": Command(
         summary="draft a task file for an FMU or OpenFOAM case",
         example="gala-mpi inspect plant.fmu",
-        module="cli.inspect",
+        module="gala_mpi.cli.inspect",
         options="InspectOptions",
         start=_start_locally,
     ),
     "check": Command(
         summary="run a few steps of a simulator, and show its costs, ranges and errors",
         example="gala-mpi check --env Pendulum-v1",
-        module="evaluation.check.command",
+        module="gala_mpi.evaluation.check.command",
         options="CheckOptions",
         start=_start_with_simulators,
     ),
     "doctor": Command(
         summary="examine MPI, the nodes and the file system before a run",
         example="mpirun -n 4 gala-mpi doctor",
-        module="diagnostics.doctor.command",
+        module="gala_mpi.diagnostics.doctor.command",
         options="DoctorOptions",
         start=_start_with_deadline,
     ),
     "status": Command(
         summary="show whether runs are active, or how they ended",
         example="gala-mpi status runs/pong",
-        module="diagnostics.status",
+        module="gala_mpi.diagnostics.status",
         options="StatusOptions",
         start=_start_locally,
     ),
     "watch": Command(
         summary="monitor a run live: curves, ranks and events",
         example="gala-mpi watch runs/pong",
-        module="diagnostics.watch.command",
+        module="gala_mpi.diagnostics.watch.command",
         options="WatchOptions",
         start=_start_watching,
     ),
@@ -269,35 +269,35 @@ COMMANDS = {
     "eval": Command(
         summary="measure a policy against baselines, plot an episode or record a video",
         example="gala-mpi eval runs/pong --baseline random --video pong.mp4",
-        module="evaluation.eval.command",
+        module="gala_mpi.evaluation.eval.command",
         options="EvalOptions",
         start=_start_with_simulators,
     ),
     "export": Command(
         summary="write a run's policy as C, an FMU, a Modelica block or ONNX",
         example="gala-mpi export runs/pong --out policy.onnx",
-        module="export.command",
+        module="gala_mpi.export.command",
         options="ExportOptions",
         start=_start_locally,
     ),
     "jobs": Command(
         summary="write job templates for Slurm, PBS and LSF",
         example="gala-mpi jobs init .",
-        module="train.jobs.command",
+        module="gala_mpi.train.jobs.command",
         options="JobsOptions",
         start=_start_locally,
     ),
     "topology": Command(
         summary="describe and draw a communication graph",
         example="gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png",
-        module="diagnostics.topology.command",
+        module="gala_mpi.diagnostics.topology.command",
         options="TopologyOptions",
         start=_start_locally,
     ),
     "bench": Command(
         summary="measure what an exchange costs, beside memcpy and all-reduce",
         example="mpirun -n 2 gala-mpi bench",
-        module="diagnostics.bench.command",
+        module="gala_mpi.diagnostics.bench.command",
         options="BenchOptions",
         start=_start_with_deadline,
     ),

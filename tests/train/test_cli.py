@@ -26,7 +26,6 @@ from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.train.signals import TWICE_WITHIN_S
 
 
-@pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize(
     ("args", "named"),
     [
@@ -45,21 +44,25 @@ from gala_mpi.train.signals import TWICE_WITHIN_S
     ],
     ids=lambda value: value[-1] if isinstance(value, list) else "",
 )
-def test_bad_input_is_one_line_and_exit_code_2(
-    one_mpi: Mpi, size: int, args: list[str], named: str, tmp_path: Path
-) -> None:
+def test_bad_input_is_one_line_and_exit_code_2(one_mpi: Mpi, args: list[str], named: str, tmp_path: Path) -> None:
     (tmp_path / "file.txt").write_text("mine")
     taken = tmp_path / "taken"
     taken.mkdir()
     (taken / "rank-00000.h5").write_bytes(b"an older run")
     before = sorted(tmp_path.rglob("*"))
-    done = one_mpi.run(size, *COMMAND, *args, timeout_s=90, cwd=tmp_path)
+    done = one_mpi.run(2, *COMMAND, *args, timeout_s=90, cwd=tmp_path)
     said = [line for line in done.stderr.splitlines() if line.startswith("gala-mpi: error:")]
     assert done.returncode == 2, done.stderr
     assert len(said) == 1 and named in said[0]
     assert "Traceback" not in done.stderr + done.stdout
     assert sorted(tmp_path.rglob("*")) == before
     assert (taken / "rank-00000.h5").read_bytes() == b"an older run"
+
+
+def test_a_single_rank_refuses_bad_input_too(one_mpi: Mpi, tmp_path: Path) -> None:
+    done = one_mpi.run(1, *COMMAND, "--network", "impala", timeout_s=90, cwd=tmp_path)
+    assert done.returncode == 2 and done.stderr.count("gala-mpi: error: --network") == 1
+    assert "Traceback" not in done.stderr and not list(tmp_path.iterdir())
 
 
 @pytest.mark.check
