@@ -20,8 +20,6 @@ COMMANDS = {
     "staleness": "staleness and age of gossip messages",
     "compare": "groups of runs, with confidence intervals",
     "convert": "files for TensorBoard, CSV, Parquet, Weights & Biases, MLflow and HDF5 tools",
-    "evidence": "for developers: a table and a figure of benchmarks/learning/evidence, from its CSV",
-    "robustness": "for developers: which method reaches a return threshold most often, from such a CSV",
 }
 LIST = "\n".join(f"  {name:17}{about}" for name, about in COMMANDS.items())
 HELP = f"""usage: {NAME} COMMAND RUN... [OPTIONS]

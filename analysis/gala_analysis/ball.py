@@ -53,7 +53,7 @@ def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:
     found = pd.DataFrame(np.nan, data.index, COLUMNS)
     columns = ["time_s", "update", "update_norm", "messages_mixed", "message_age_s"]
     records = run.table("updates", columns, most=RECORDS) if len(data) else pd.DataFrame(columns=["segment"])
-    begins_s = [segment.resumed["time_s"] if segment.resumed else 0.0 for segment in run.segments]
+    begins_s = [segment.begin_s for segment in run.segments]
     for segment, begin_s, end_s in zip(run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
         inside = (data["time_s"] >= begin_s) & (data["time_s"] < end_s) & (data["ranks"] == segment.size)
         if interleaved(segment):

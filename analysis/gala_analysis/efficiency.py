@@ -57,7 +57,7 @@ def cost(run: Run) -> dict[str, float]:
     notes = run.table("events", ["time_s", "update", "kind"], void=True)
     exits = notes[notes["kind"] == "ended"].groupby("segment")["time_s"].max()
     for segment in run.segments:
-        begin_s = float(segment.resumed["time_s"]) if segment.resumed else 0.0
+        begin_s = segment.begin_s
         spans[segment.number] = max(float(ends.get(segment.number, begin_s)) - begin_s, 0.0)
         held[segment.number] = max(float(exits.get(segment.number, begin_s)) - begin_s, spans[segment.number])
     nodes = {segment.number: len(set(segment.nodes.values())) for segment in run.segments}

@@ -80,7 +80,7 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
 def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
     """What the table `updates` tells: gaps in it, and all else of OF_UPDATES; and who wrote when."""
     found, alive = list[Event](), []
-    begins_s = {one.number: one.resumed["time_s"] if one.resumed else 0.0 for one in run.segments}
+    begins_s = {one.number: one.begin_s for one in run.segments}
     for (rank, segment), pieces in by_file(run.pieces("updates", WATCHED, void=True)):
         every = run.number("record_every", segment)
         length = max(min(MOST_ROWS, int(BLIND_UPDATES / every)), FEWEST_ROWS)
@@ -137,7 +137,7 @@ def starts(run: Run) -> Iterator[Event]:
     """Ranks that went on from a checkpoint, and those without a file."""
     number = 0
     for segment in run.segments:
-        begin_s = float(segment.resumed["time_s"]) if segment.resumed else 0.0
+        begin_s = segment.begin_s
         # Of a start without any file it is not known how many ranks it had.
         for gone in range(number, segment.number):
             for rank in range(segment.size):
@@ -172,7 +172,7 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
         end_s = rows["to"].max()
         left = {rank for rank, path in segment.files.items() if left_open(path)}
         for rank, path in segment.files.items():
-            begin_s = rows["to"].get(rank, segment.resumed["time_s"] if segment.resumed else 0.0)
+            begin_s = rows["to"].get(rank, segment.begin_s)
             if (look_s := looked_s.get((rank, segment.number), 0.0)) > begin_s + usual_s:
                 begin_s = look_s
                 if end_s - look_s <= usual_s + run.number("machine_every_s", segment.number):

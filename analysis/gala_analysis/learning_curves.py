@@ -61,8 +61,8 @@ def total(
     # A segment that went on from others has its own ranks, which count from what those had.
     firsts = [run.segments[0], *(segment for segment in run.segments[1:] if segment.resumed is not None)]
     for first, following in itertools.zip_longest(firsts, firsts[1:]):
-        since = first.resumed["time_s"] if first.resumed else 0.0
-        until = following.resumed["time_s"] if following else np.inf
+        since = first.begin_s
+        until = following.begin_s if following else np.inf
         inside = ((time_s >= since) | (first is firsts[0])) & (time_s < until)
         numbers = known["segment"]
         part = known[(numbers >= first.number) & (numbers < (following.number if following else np.inf))]
@@ -70,12 +70,13 @@ def total(
         ranks = first.files.keys() | of_rank.keys()
         if first.begins and not mean:
             # A rank whose file is missing has taken steps before this start, too.
-            begins = [float(begin.get(column, 0)) for begin in first.begins.values()]
+            begins = [getattr(begin, column) for begin in first.begins.values()]
             summed[inside] += max(first.size - len(ranks), 0) * np.mean(begins)
         for rank in ranks:
             rows = of_rank.get(rank, part[:0]).sort_values(["time_s", "agent_steps"])
             times = np.concatenate([[since], rows["time_s"]])
-            counts = np.concatenate([[float(first.begins.get(rank, {}).get(column, 0))], rows[column]])
+            begin = getattr(first.begins[rank], column) if rank in first.begins else 0.0
+            counts = np.concatenate([[begin], rows[column]])
             summed[inside] += np.interp(time_s[inside], times, counts) / (len(ranks) if mean else 1)
     return summed
 
@@ -85,7 +86,7 @@ def unseen(run: Run) -> float:
     found, number = 0.0, 0
     for segment in run.segments:
         if segment.number > number and segment.resumed:
-            begin_s = segment.resumed["time_s"]
+            begin_s = segment.begin_s
             begins, before = total(run, "agent_steps", np.array([begin_s, np.nextafter(begin_s, 0)]))
             found += begins - (before if number else 0)
         number = segment.number + 1
@@ -150,7 +151,7 @@ def metric_curves(run: Run, window: int) -> pd.DataFrame:
 
 def seams(run: Run) -> pd.DataFrame:
     """Where the run was resumed: time_s, agent_steps and updates, as in `curve`, one row a segment that went on."""
-    time_s = np.array([segment.resumed["time_s"] for segment in run.segments if segment.resumed], float)
+    time_s = np.array([segment.begin_s for segment in run.segments if segment.resumed], float)
     steps = np.round(total(run, "agent_steps", time_s)).astype(np.int64)
     return pd.DataFrame({"time_s": time_s, "agent_steps": steps, "updates": total(run, "update", time_s, mean=True)})
 

@@ -23,11 +23,12 @@ import pandas as pd
 from gala_analysis.private_values import without_values
 from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
-from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
+from gala_mpi.runs.lease import LEASE_FILE
 from gala_mpi.runs.private_values import Redactor
 from gala_mpi.runs.reader import TYPES, DamagedError, RunError, lengths_of, read_file
+from gala_mpi.runs.run_folder import flat_rank_file, rank_file
 from gala_mpi.runs.segments import NAMED, Segment, segments_of
-from gala_mpi.runs.upgrade import upgrade_settings
+from gala_mpi.settings.upgrade import upgrade_settings
 
 # What the frames that a reader holds take together, and each of them at least.
 HELD_BYTES, LEAST_BYTES = 2**25, 2**16
@@ -67,7 +68,7 @@ class Run:
     @property
     def lease(self) -> Path:
         """The file that a run touches each second, and that has its end."""
-        return self.folder / "lease.json"
+        return self.folder / LEASE_FILE
 
     @property
     def size(self) -> int:
@@ -92,10 +93,10 @@ class Run:
         for number in range(max(known) + 1):
             folder = f"segment-{number}/" if number else ""
             if one := known.get(number):
-                flat = any(OLD_METRICS.fullmatch(path.name) for path in one.files.values())
+                is_flat = number and any(path.parent == self.folder for path in one.files.values())
                 for rank in range(one.size):
                     if rank not in one.files and rank not in one.damaged:
-                        yield (old_metrics_name(rank, number) if flat else f"{folder}rank-{rank:05d}.h5")
+                        yield str((flat_rank_file if is_flat else rank_file)(Path(), rank, number))
             elif not any((self.folder / folder).glob("rank-*.h5")):
                 yield f"{folder}rank-*.h5"
 
@@ -187,7 +188,7 @@ class Run:
                     stays = self.stays(rank, index, frame)
                     # One from within a rollout has the number of the update before, but its instant comes again.
                     if name == "sketches" and (resumed := self.segments[index + 1].resumed):
-                        stays &= frame["time_s"] <= resumed["time_s"]
+                        stays &= frame["time_s"] <= resumed.time_s
                     frame = frame.loc[stays, [*labels, *only] if only else frame.columns]
                 yield frame
 

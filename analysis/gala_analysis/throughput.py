@@ -124,7 +124,7 @@ def until_the_next_start(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     until_s, next_s = {}, np.inf
     for segment in reversed(run.segments):
         until_s[segment.number] = next_s
-        next_s = min(next_s, float(segment.resumed["time_s"])) if segment.resumed else next_s
+        next_s = min(next_s, segment.begin_s) if segment.resumed else next_s
     kept = []
     for (_, number), own in rows.groupby(["rank", "segment"]):
         time_s = own["time_s"].clip(upper=until_s[number])

@@ -1,6 +1,6 @@
-"""Whether runs go on, or how they have ended, by what they wrote: gala-mpi status runs/pong
+"""The command `gala-mpi status`: whether runs are running, or how they have ended, by what they wrote.
 
-The exit code is the run's own, which launchers do not always pass on; of several runs the greatest. Local, without MPI.
+The exit code is the run's own, which launchers do not always pass on; of several runs it is the greatest.
 """
 
 from __future__ import annotations
@@ -13,21 +13,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from gala_mpi import output
 from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
 from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 from gala_mpi.runs.lease import End, HeldError, LeaseError, how_it_ended
-from gala_mpi.runs.outcome import completed, recorded_steps, state_at_end, steps_at_end, stopping_signal
+from gala_mpi.runs.outcome import Outcome
 from gala_mpi.runs.run_folder import RUN_FILE, run_id_of, saved_config, segments
-from gala_mpi.settings import arguments
 from gala_mpi.settings.marks import Positional
 from gala_mpi.units import steps_of_budget
 
-DESCRIPTION = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
+HELP = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
 
 Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that is running,
 2 for a folder without a run. With several runs: the highest."""
 RUN = "RUN"
-KILLED = "killed"
 # Of runs that have noted no end, so many are watched at once.
 AT_ONCE = 64
 
@@ -61,21 +60,16 @@ class Status:
     signal: int = 0
 
 
-def report(args: list[str]) -> tuple[str, int]:
-    """What `gala-mpi status` prints, and its exit code. Raises UsageError for what is no run."""
-    options = arguments.parse(StatusOptions, "status", args)
+def run(options: StatusOptions) -> int:
+    """Print a line for each run, and return the greatest exit code. Raises UsageError if the only folder is no run."""
+    statuses: list[Status | UsageError]
     if len(options.run) == 1:
-        found: list[Status | UsageError] = [status_of(options.run[0])]
+        statuses = [status_of(options.run[0])]
     else:
         with ThreadPoolExecutor(AT_ONCE) as pool:
-            found = list(pool.map(_status_or_why_not, options.run))
-    lines = [_line(one, options) for one in found]
-    return "\n".join(lines), max(one.exit_code if isinstance(one, UsageError) else one.code for one in found)
-
-
-def help_text(_args: list[str]) -> str:
-    """What `gala-mpi status --help` prints."""
-    return arguments.help_text(StatusOptions, "status", DESCRIPTION)
+            statuses = list(pool.map(_status_or_error, options.run))
+    output.say("\n".join(_line(status, options) for status in statuses))
+    return max(status.exit_code if isinstance(status, UsageError) else status.code for status in statuses)
 
 
 def status_of(folder: Path) -> Status:
@@ -88,20 +82,24 @@ def status_of(folder: Path) -> Status:
     config = saved_config(folder, RUN)
     total_steps = 0 if config is None else config.run.total_steps
     try:
-        end = completed(how_it_ended(folder, last), folder, total_steps)
+        end = how_it_ended(folder, last)
     except HeldError:
         end = End(code=EXIT_HELD)
     except LeaseError as error:
         raise ConfigError.because(RUN, f"{folder}: {error}") from error
-    code = EXIT_STOPPED if end.code is None else end.code
-    state = state_at_end(end, folder, total_steps) if end.ended or end.code is not None else KILLED
-    steps = recorded_steps(folder, last) if code == EXIT_HELD else 0
-    steps = steps or steps_at_end(end, folder)
-    signal = stopping_signal(folder, last) if end.code == EXIT_STOPPED else 0
-    return Status(str(folder), state, code, last, steps, total_steps, signal)
+    outcome = Outcome(folder, last, end, total_steps)
+    return Status(
+        run=str(folder),
+        state=outcome.state,
+        code=outcome.exit_code,
+        segment=last,
+        steps=outcome.count_steps(),
+        total_steps=total_steps,
+        signal=outcome.stopping_signal(),
+    )
 
 
-def _status_or_why_not(folder: Path) -> Status | UsageError:
+def _status_or_error(folder: Path) -> Status | UsageError:
     """Among several there may be what is no run: a picture of them, say."""
     try:
         return status_of(folder)

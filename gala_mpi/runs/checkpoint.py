@@ -17,18 +17,21 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
+from msgspec import Meta
 
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
-from gala_mpi.formats import NewerFormatError, check_format
+from gala_mpi.formats import Finite, NewerFormatError, check_format, parse_object
 from gala_mpi.runs.comparable import A_TASK_FILE, environment_of, task_of
 from gala_mpi.runs.private_values import concealed, plain_arguments, read_key
-from gala_mpi.runs.upgrade import CHECKPOINT_FORMAT, upgrade_settings, upgrade_tensors
+from gala_mpi.runs.upgrade import CHECKPOINT_FORMAT, upgrade_tensors
 from gala_mpi.settings.limits import SIMULATORS
+from gala_mpi.settings.upgrade import upgrade_settings
+from gala_mpi.validation import convert
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"
@@ -43,12 +46,17 @@ NAME = re.compile(r"segment-(\d{1,9})-update-(\d{1,18})\.safetensors")
 LARGEST_HEADER_BYTES = 16 * 2**20
 NO_CHECKPOINT = "it is truncated, or not a safetensors file"
 # Sums of all ranks stay below the greatest integer of the metrics.
-LARGEST_COUNT, MOST_RANKS = 2**43, 2**20
+LARGEST_COUNT = 2**43
+MOST_RANKS = 2**20
 # Distances between parameters in float32 stay far below it.
 LARGEST_SUM = 1e100
 RECENT_EPISODES = WINDOW + SIMULATORS
 
 Tensors = Mapping[str, npt.NDArray[Any]]
+Count = Annotated[int, Meta(ge=0, le=LARGEST_COUNT)]
+# Integers are listed beside floats, or reading would convert them.
+Integer = Annotated[int, Meta(ge=-LARGEST_COUNT, le=LARGEST_COUNT)]
+Pair = Annotated[list[Integer | Finite], Meta(min_length=2, max_length=2)]
 
 
 class CheckpointError(Exception):
@@ -64,21 +72,21 @@ class Facts:
     """All of a checkpoint that is no tensor. `time_s` is training time, sums are those of `schema`."""
 
     run_id: str
-    segment: int
-    rank: int
-    size: int
-    update: int
-    agent_steps: int
-    total_steps: int
-    """Of all ranks together, as far as this one knew."""
-    episodes: int
-    time_s: float
+    segment: Count
+    rank: Count
+    size: Annotated[int, Meta(le=MOST_RANKS)]
+    update: Count
+    agent_steps: Count
+    total_steps: Count
+    """The steps of all ranks together, as far as this one knew."""
+    episodes: Count
+    time_s: Annotated[float, Meta(ge=0, lt=LARGEST_COUNT)]
     best_return: float
-    recent: list[list[float]]
+    recent: Annotated[list[Pair], Meta(max_length=RECENT_EPISODES)]
     """Simulator and return of this rank's last episodes."""
-    counters: dict[str, float]
-    seconds: dict[str, float]
-    neighbours: dict[str, int]
+    counters: dict[str, Integer | float]
+    seconds: dict[str, Integer | float]
+    neighbours: dict[Annotated[str, Meta(pattern=r"\A[0-9]{1,7}\Z")], Count]
     """The update of the last message of each in-neighbour."""
     config: dict[str, Any]
     version: int = dataclasses.field(default=CHECKPOINT_FORMAT, compare=False)
@@ -97,70 +105,32 @@ class Facts:
 
     @classmethod
     def from_json(cls, text: str) -> Facts:
-        """Raises ValueError if a fact is missing, of another type, or out of range."""
-        try:
-            values = json.loads(text)
-        except RecursionError as error:
-            raise ValueError("facts are nested too deeply") from error
-        if not isinstance(values, dict):
-            raise ValueError("its metadata is not a JSON object")
-        version = check_format(values.pop("format", None), CHECKPOINT_FORMAT)
+        """Read what any release has stored. Raises ValueError if a field is missing, mistyped or out of range."""
+        document = parse_object(text)
+        version = check_format(document.pop("format", None), CHECKPOINT_FORMAT)
         expected = [field.name for field in dataclasses.fields(cls) if field.name != "version"]
-        if sorted(values) != sorted(expected):
+        if document.keys() != set(expected):
             raise ValueError(f"the facts are not {', '.join(expected)}")
-        _check(values, str, "run_id")
-        _check(values, dict, "counters", "seconds", "neighbours", "config")
-        for name in ("segment", "rank", "size", "update", "agent_steps", "total_steps", "episodes"):
-            _check_number(name, values[name], int)
-        for name in ("time_s", "best_return"):
-            values[name] = _check_number(name, values[name], float)
-        if not 0 <= values["rank"] < values["size"] <= MOST_RANKS or not 0 <= values["time_s"] < LARGEST_COUNT:
-            raise ValueError("rank, size or time_s is out of range")
-        recent = values["recent"]
-        if not isinstance(recent, list) or len(recent) > RECENT_EPISODES:
-            raise ValueError(f"recent is not a list of at most {RECENT_EPISODES} episodes")
-        for pair in recent:
-            if (
-                not isinstance(pair, list)
-                or len(pair) != 2
-                or not all(math.isfinite(_check_number("recent", value, float)) for value in pair)
-            ):
-                raise ValueError("recent is not a list of pairs of numbers")
+        stored = convert(document, cls)
+        if stored.rank >= stored.size:
+            raise ValueError("rank or size is out of range")
+        for name, value in (*stored.counters.items(), *stored.seconds.items()):
+            if LARGEST_SUM < abs(value) < math.inf:
+                raise ValueError(f"{name}: {value} is out of range")
+        recent = stored.recent
         if max(Counter(pair[0] if version >= 3 else 0 for pair in recent).values(), default=0) > WINDOW:
             raise ValueError(f"recent has more than {WINDOW} episodes of one simulator")
         if version < 3:
             # Those formats have the time in place of the simulator, so episodes are dealt out in turn.
-            values["recent"] = [[number, pair[1]] for number, pair in enumerate(recent)]
-        for name in ("counters", "seconds"):
-            for value in values[name].values():
-                if LARGEST_SUM < abs(_check_number(name, value, float)) < math.inf:
-                    raise ValueError(f"{name}: {value} is out of range")
-        for key, value in values["neighbours"].items():
-            _check_number("neighbours", value, int)
-            if not re.fullmatch(r"[0-9]{1,7}", key):
-                raise ValueError(f"neighbours: {key!r} is not a rank")
-        return cls(**values | {"config": upgrade_settings(values["config"], version), "version": version})
+            recent = [[number, pair[1]] for number, pair in enumerate(recent)]
+        config = upgrade_settings(stored.config, version)
+        return dataclasses.replace(stored, recent=recent, config=config, version=version)
 
     def to_json(self) -> str:
         """What `from_json` reads."""
         values = dataclasses.asdict(self)
         del values["version"]
         return json.dumps({"format": CHECKPOINT_FORMAT, **values})
-
-
-def _check(values: dict[str, Any], kind: type, *names: str) -> None:
-    for name in names:
-        if not isinstance(values[name], kind):
-            raise ValueError(f"{name} is not a {kind.__name__}")
-
-
-def _check_number(name: str, value: Any, kind: type) -> Any:
-    """The value: an integer from 0 on as `int`, any number (infinite ones and NaN too) as `float`."""
-    if type(value) is int and 0 <= value <= LARGEST_COUNT:
-        return value
-    if kind is float and (type(value) is float or (type(value) is int and abs(value) <= LARGEST_COUNT)):
-        return value
-    raise ValueError(f"{name}: {str(value)[:40]} is out of range")
 
 
 @dataclass(frozen=True)
@@ -337,6 +307,16 @@ def newest_first(paths: Iterable[Path]) -> list[Path]:
     """The checkpoints among some files by their names: of the last segment, the last update, first."""
     found = [(int(match[1]), int(match[2]), path) for path in paths if (match := NAME.fullmatch(path.name))]
     return [path for _, _, path in sorted(found, reverse=True)]
+
+
+def newest_checkpoints(run: Path) -> list[Path]:
+    """List each rank's newest checkpoint, by rank. A folder that cannot be read is left out."""
+    paths: list[Path] = []
+    with contextlib.suppress(OSError):
+        for rank in ranks_with_checkpoints(run):
+            with contextlib.suppress(CheckpointError, OSError):
+                paths += CheckpointFolder(run, rank).newest_first()[:1]
+    return paths
 
 
 def ranks_with_checkpoints(run: Path) -> list[int]:

@@ -21,10 +21,15 @@ def task_settings(env: str) -> tuple[str, ...]:
     return ATARI_TASK if env.startswith("ALE/") else TASK
 
 
+def stored_setting(config: dict[str, Any], section: str, name: str) -> Any:
+    """Return a value of stored settings, or None if they lack it or are damaged."""
+    values = config.get(section)
+    return values.get(name) if isinstance(values, dict) else None
+
+
 def evaluates(config: dict[str, Any]) -> bool:
     """Whether evaluations choose the best checkpoint, and not the returns in training."""
-    run = config.get("run")
-    return isinstance(run, dict) and run.get("eval_every") is not None
+    return stored_setting(config, "run", "eval_every") is not None
 
 
 def task_of(config: dict[str, Any]) -> str:

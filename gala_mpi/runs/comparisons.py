@@ -1,28 +1,22 @@
-"""The file baselines.json of a run: how its policy did against baselines. `eval` writes it, the report reads it. Local.
-
-Its names are only ever shown: nothing in it is imported or run.
-"""
+"""The file baselines.json of a run: how its policy did against baselines. `eval` writes it, the report reads it."""
 
 from __future__ import annotations
 
 import hashlib
-import json
-import math
 import re
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
 
-from gala_mpi.files import read_file, write_file
-from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.runs.checkpoint import CheckpointError, CheckpointFolder, ranks_with_checkpoints
+import msgspec
+
+from gala_mpi.formats import Finite, JsonFile
+from gala_mpi.runs.checkpoint import newest_checkpoints
 
 COMPARISONS_FILE = "baselines.json"
-# Format 1 lacks the failures, and has the values of arguments.
+# Format 1 lacks the numbers of failures and the outcome FAILS_MORE, and has the values of arguments.
 FORMAT = 2
-LARGEST_BYTES = 2**24
-# The oldest give way.
+# The oldest comparisons give way.
 MOST = 50
 BETTER, WORSE, UNDECIDED = "better", "worse", "undecided"
 EQUAL = "equal"
@@ -68,10 +62,10 @@ class Comparison:
     greedy: bool
     episodes: int
     seed: int
-    policy_return: float
-    baseline_return: float
-    low: float | None
-    high: float | None
+    policy_return: Finite
+    baseline_return: Finite
+    low: Finite | None
+    high: Finite | None
     checkpoints: str
     changes: str
     policy_failures: int = 0
@@ -83,63 +77,39 @@ class Comparison:
         return outcome(self.low, self.high, self.policy_failures - self.baseline_failures)
 
 
+class _Comparisons(msgspec.Struct):
+    comparisons: list[Comparison]
+    format: int = FORMAT
+
+    def __post_init__(self) -> None:
+        self.comparisons = self.comparisons[-MOST:]
+        if self.format == 1:
+            self.comparisons = [replace(one, changes=without_values(one.changes)) for one in self.comparisons]
+
+
+_COMPARISONS = JsonFile(COMPARISONS_FILE, _Comparisons, FORMAT, largest_bytes=2**24)
+
+
 def checkpoints_mark(run: Path) -> str:
-    """A digest of the names of all ranks' newest checkpoints: it changes when the run trains on."""
-    try:
-        newest = [
-            path for rank in ranks_with_checkpoints(run) for path in CheckpointFolder(run, rank).newest_first()[:1]
-        ]
-    except (CheckpointError, OSError):
-        newest = []
-    return hashlib.sha256(" ".join(f"{path.parent.name}/{path.name}" for path in newest).encode()).hexdigest()[:16]
+    """Compute a digest of the names of all ranks' newest checkpoints. It changes when the run trains on."""
+    names = " ".join(f"{path.parent.name}/{path.name}" for path in newest_checkpoints(run))
+    return hashlib.sha256(names.encode()).hexdigest()[:16]
 
 
 def read_comparisons(run: Path, run_id: str) -> list[Comparison]:
-    """Those of this run, the oldest first. Raises OSError, and ValueError if the file is damaged or too new."""
-    try:
-        found = json.loads(read_file(run / COMPARISONS_FILE, LARGEST_BYTES))
-    except FileNotFoundError:
-        return []
-    except RecursionError as error:
-        raise ValueError("it is nested too deeply") from error
-    check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
-    if not isinstance(found.get("comparisons"), list):
-        raise ValueError("it has no list of comparisons")
-    if found.get("run_id") != run_id:
-        return []
-    stored = found["comparisons"][-MOST:]
-    return [_upgraded(one) if found["format"] == 1 else _checked(one) for one in stored]
-
-
-def _upgraded(given: Any) -> Comparison:
-    added = {"policy_failures": 0, "baseline_failures": 0}
-    one = _checked(given | added if isinstance(given, dict) else given)
-    return replace(one, changes=without_values(one.changes))
-
-
-def _checked(given: Any) -> Comparison:
-    hints = get_type_hints(Comparison)
-    for name, hint in hints.items():
-        value = given.get(name, ...) if isinstance(given, dict) else ...
-        if type(value) not in (get_args(hint) or (hint,)) or (type(value) is float and not math.isfinite(value)):
-            raise ValueError(f"a comparison has no valid {name}")
-    return Comparison(**{name: given[name] for name in hints})
+    """Read the run's comparisons, the oldest first. Raises OSError, and ValueError for a damaged or too new file."""
+    stored = _COMPARISONS.read(run, run_id)
+    return stored.comparisons if stored else []
 
 
 def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
-    """Store them, each in place of those that it outdates.
+    """Store comparisons, each in place of those that it outdates.
 
     A damaged file is replaced. Raises OSError, and NewerFormatError if a later version wrote the file.
     """
-    try:
-        earlier = read_comparisons(run, run_id)
-    except NewerFormatError:
-        raise
-    except ValueError:
-        earlier = []
-    kept = [old for old in earlier if not any(_outdates(one, old) for one in new)]
-    content = {"format": FORMAT, "run_id": run_id, "comparisons": [asdict(one) for one in (*kept, *new)][-MOST:]}
-    write_file(run / COMPARISONS_FILE, json.dumps(content, indent=1).encode())
+    stored = _COMPARISONS.read_if_intact(run, run_id) or _Comparisons([])
+    current = [old for old in stored.comparisons if not any(_outdates(one, old) for one in new)]
+    _COMPARISONS.write(run, _Comparisons([*current, *new]), run_id)
 
 
 def _outdates(new: Comparison, old: Comparison) -> bool:

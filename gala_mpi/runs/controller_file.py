@@ -1,42 +1,38 @@
-"""The file controller.json of a run: digests of the base controller that it last trained with. Local.
-
-Rank 0 writes it at each start. Its names are only ever compared: nothing in it is imported or run.
-"""
+"""The file controller.json of a run: digests of the base controller that it last trained with."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
+import msgspec
+
 from gala_mpi.errors import UsageError
-from gala_mpi.files import first_line, read_file, write_file
-from gala_mpi.formats import check_format
+from gala_mpi.files import first_line
+from gala_mpi.formats import JsonFile
 
 CONTROLLER_FILE = "controller.json"
-FORMAT = 1
-LARGEST_BYTES = 2**24
+
+
+class _Digests(msgspec.Struct):
+    digests: dict[str, str]
+
+
+_CONTROLLER = JsonFile(CONTROLLER_FILE, _Digests, format=1, largest_bytes=2**24)
 
 
 def read_digests(run: Path) -> dict[str, str]:
-    """The digests by the names of the controller's parts; none for a run without the file. Raises UsageError."""
-    path = run / CONTROLLER_FILE
+    """Read the base controller's digests by the names of its parts; none without the file. Raises UsageError."""
     try:
-        found = json.loads(read_file(path, LARGEST_BYTES))
-        check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
-        if not isinstance(found.get("digests"), dict):
-            raise ValueError("it has no digests")
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, RecursionError) as error:
-        remedy = "without that file the run opens, but an edited controller is not noticed"
-        raise UsageError(f"{path} cannot be read ({first_line(error)}); {remedy}") from error
-    return dict(found["digests"])
+        stored = _CONTROLLER.read(run)
+    except (OSError, ValueError) as error:
+        hint = "without that file the run opens, but an edited controller is not noticed"
+        raise UsageError(f"{run / CONTROLLER_FILE} cannot be read ({first_line(error)}); {hint}") from error
+    return stored.digests if stored else {}
 
 
 def write_digests(run: Path, digests: dict[str, str]) -> None:
-    """Store them. Raises UsageError."""
-    path = run / CONTROLLER_FILE
+    """Store the base controller's digests. Rank 0 does so at each start. Raises UsageError."""
     try:
-        write_file(path, json.dumps({"format": FORMAT, "digests": digests}, indent=1).encode())
+        _CONTROLLER.write(run, _Digests(digests))
     except OSError as error:
-        raise UsageError(f"{path} cannot be written: {first_line(error)}") from error
+        raise UsageError(f"{run / CONTROLLER_FILE} cannot be written: {first_line(error)}") from error

@@ -2,26 +2,47 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from gala_mpi.files import first_line, read_file, write_file
-from gala_mpi.formats import check_format
+import msgspec
+
+from gala_mpi.files import first_line
+from gala_mpi.formats import JsonFile
 
 FOLDER = "warnings"
-FORMAT = 1
 FILE_NAME = re.compile(r"segment-(\d{1,9})-rank-(\d{5,9})\.json")
 MOST = 100
-LARGEST_BYTES = 2**20
+
+
+def without_surrogates(texts: Sequence[str]) -> list[str]:
+    """Replace lone surrogates, as in the name of a file, which could not be printed."""
+    return [text.encode(errors="replace").decode() for text in texts]
+
+
+class _Warnings(msgspec.Struct):
+    warnings: list[str]
+
+    def __post_init__(self) -> None:
+        self.warnings = without_surrogates(self.warnings[:MOST])
+
+
+def _rank_file(name: str) -> JsonFile[_Warnings]:
+    return JsonFile(f"{FOLDER}/{name}", _Warnings, format=1)
 
 
 def write_late_warnings(run: Path, segment: int, rank: int, texts: Sequence[str]) -> None:
-    """Store the first MOST texts in place of the rank's earlier ones. Raises OSError."""
+    """Store the first MOST texts in place of the rank's earlier ones. Raises OSError.
+
+    Args:
+        run: The run's folder.
+        segment: The number of this start.
+        rank: The rank that warned.
+        texts: Its warnings, the oldest first.
+    """
     (run / FOLDER).mkdir(exist_ok=True)
-    content = {"format": FORMAT, "warnings": texts[:MOST]}
-    write_file(run / FOLDER / f"segment-{segment}-rank-{rank:05d}.json", json.dumps(content, indent=1).encode())
+    _rank_file(f"segment-{segment}-rank-{rank:05d}.json").write(run, _Warnings(list(texts)))
 
 
 def read_late_warnings(run: Path, warn: Callable[[str], None]) -> Iterator[tuple[int, int, str]]:
@@ -30,18 +51,9 @@ def read_late_warnings(run: Path, warn: Callable[[str], None]) -> Iterator[tuple
         if not (name := FILE_NAME.fullmatch(path.name)):
             continue
         try:
-            texts = _texts_in(json.loads(read_file(path, LARGEST_BYTES)))
-        except (OSError, ValueError, RecursionError) as error:
+            stored = _rank_file(path.name).read(run)
+        except (OSError, ValueError) as error:
             warn(f"{path}: cannot be read ({first_line(error)})")
             continue
-        yield from ((int(name[1]), int(name[2]), text) for text in texts)
-
-
-def _texts_in(content: object) -> list[str]:
-    if not isinstance(content, dict):
-        raise ValueError("it is not a JSON object")
-    check_format(content.get("format"), FORMAT)
-    texts = content.get("warnings")
-    if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
-        raise ValueError("it has no list of warnings")
-    return [text.encode(errors="replace").decode() for text in texts[:MOST]]
+        if stored:
+            yield from ((int(name[1]), int(name[2]), text) for text in stored.warnings)

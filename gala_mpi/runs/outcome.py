@@ -1,238 +1,212 @@
-"""What metrics and checkpoints say of how far a run or a rank has come, where the lease does not. Local."""
+"""How a start of a run has ended and how many of its steps count, by its lease, checkpoints and metrics."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import math
-import signal
-from collections.abc import Callable, Iterator
-from itertools import takewhile
+from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 
-from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_ERROR, EXIT_OK, MEANING
-from gala_mpi.runs.checkpoint import (
-    CheckpointError,
-    CheckpointFolder,
-    Facts,
-    newest_first,
-    ranks_with_checkpoints,
-    read_facts,
-)
+from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_ERROR, EXIT_HELD, EXIT_OK, EXIT_STOPPED, MEANING
+from gala_mpi.runs.checkpoint import CheckpointError, Facts, newest_checkpoints, newest_first, read_facts
+from gala_mpi.runs.comparable import stored_setting
 from gala_mpi.runs.lease import End
-from gala_mpi.runs.run_folder import ranks_with_metrics, stored_rank_file
+from gala_mpi.runs.reader import RunError, read_file, read_header
+from gala_mpi.runs.run_folder import stored_rank_file
+from gala_mpi.runs.stored_steps import Listing, stored_progress
+from gala_mpi.runs.summary import summarise_rank, summarise_ranks
 from gala_mpi.runs.turns import LONGEST_INTERVAL_S
 from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 
 ENDED = "ended, by a version that did not note how"
-# Each rank records the steps of all. So many are asked, as some may be lost.
-ASKED = 4
-# More than a rank records between its last checkpoint and its end.
-LAST_EVENTS = 64
-# Of training. A policy that is so far behind the others' would spoil them, so its checkpoint counts as none.
+KILLED = "killed"
+# Each rank records the steps of all. This many are asked, since some may be lost.
+RANKS_ASKED = 4
+# A policy that is this much training behind the others' would spoil them, so its checkpoint counts as none.
 OUTDATED_S = 600.0
 
 
-def checkpointed_steps(folder: Path) -> int:
-    """Steps of all ranks at the newest checkpoint of any rank; 0 without one."""
-    return next((facts.total_steps for facts in _newest_facts(folder)), 0)
+class Outcome:
+    """What became of a run's last segment, for `status`, `watch` and the report. Files are read on demand.
+
+    Args:
+        folder: The run's folder.
+        segment: The number of its last start.
+        end: What the lease says. It has the exit code EXIT_HELD if the run is running.
+        budget: The run's --total-steps.
+    """
+
+    def __init__(self, folder: Path, segment: int, end: End, budget: float) -> None:
+        self._folder = folder
+        self._segment = segment
+        self._budget = budget
+        self.end = self._completed(end) if end.ended and end.code is None else end
+
+    def _completed(self, end: End) -> End:
+        """Add what the first release did not note of a clean exit: the steps, and code 0 if a limit was reached."""
+        if not self._checkpoints:
+            return end
+        # A rank's view of the others lags behind. But it alone has the steps of ranks that were lost.
+        steps = max(sum(one.agent_steps for one in self._checkpoints), *(one.total_steps for one in self._checkpoints))
+        finished = steps >= self._budget or self._reached_time_limit()
+        return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
+
+    @cached_property
+    def _checkpoints(self) -> list[Facts]:
+        return _last_checkpoints(self._folder)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a job holds the run."""
+        return self.end.code == EXIT_HELD
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether the run is over without having noted an end."""
+        return not self.end.ended and self.end.code is None
+
+    @property
+    def exit_code(self) -> int:
+        """The run's own exit code; without one, that of a run to be resumed."""
+        return EXIT_STOPPED if self.end.code is None else self.end.code
+
+    @cached_property
+    def at_time_limit(self) -> bool:
+        """Whether --time-limit-s ended the run before its budget was spent."""
+        has_steps_left = self.end.steps is not None and self.end.steps < self._budget
+        return self.end.code in AT_TIME_LIMIT and has_steps_left and self._reached_time_limit()
+
+    @property
+    def state(self) -> str:
+        """The outcome in words."""
+        code = self.end.code
+        if code is None:
+            return KILLED if self.was_killed else ENDED
+        return AT_TIME_LIMIT[code] if self.at_time_limit else MEANING.get(code, f"ended with exit code {code}")
+
+    def stopping_signal(self) -> int:
+        """Return the number of the signal that stopped the run, by the first rank that recorded one; otherwise 0."""
+        if self.end.code != EXIT_STOPPED:
+            return 0
+        numbers = (rank.stopping_signal for rank in summarise_ranks(self._folder, self._segment))
+        return next(filter(None, numbers), 0)
+
+    def count_steps(self) -> int:
+        """Count the steps of all ranks; of a killed run, those that a resume would count.
+
+        Raises UsageError for transitions of a newer format.
+        """
+        end = self.end
+        if self.is_running and (recorded := recorded_steps(self._folder, self._segment)):
+            return recorded
+        if end.steps is None:
+            return _counted_steps(self._folder, self._checkpoints)
+        if end.code != EXIT_ERROR and not end.unwritten:
+            return end.steps
+        # After an error, steps under way are stored though the run has not counted them.
+        if _stored_steps_count(self._checkpoints):
+            return _counted_steps(self._folder, self._checkpoints)
+        return min(end.steps, _counted_steps(self._folder, self._checkpoints)) if end.unwritten else end.steps
+
+    def _reached_time_limit(self) -> bool:
+        """Compare the last checkpoint with the limit, or the metrics if they were copied without checkpoints."""
+        if not self._checkpoints:
+            ranks = islice(summarise_ranks(self._folder, self._segment), RANKS_ASKED)
+            return any(rank.time_s >= rank.header.until_s for rank in ranks)
+        last = max(self._checkpoints, key=lambda one: one.time_s)
+        path = stored_rank_file(self._folder, last.rank, last.segment)
+        with contextlib.suppress(OSError, RunError, TypeError, OverflowError):
+            # The limit counts from the segment's start, which only the metrics record.
+            begin_s = read_file(path, partial(read_header, path)).begin.time_s
+            return bool(last.time_s - begin_s >= stored_setting(last.config, "run", "time_limit_s"))
+        return False
 
 
-def _surviving_steps(facts: Facts, checkpointed: Callable[[], int], stored: Callable[[], int]) -> int:
-    """Have this checkpoint's algorithm choose how its steps are counted. Those of an unknown one are checkpointed."""
-    learner = facts.config.get("learner")
-    name = learner.get("algorithm") if isinstance(learner, dict) else None
-    if not isinstance(name, str) or name not in ALGORITHMS:
-        return checkpointed()
-    return spec_for(name).surviving_steps(checkpointed, stored)
+def recorded_steps(folder: Path, segment: int) -> int:
+    """Count the steps of all ranks by a segment's newest metrics; 0 if it has none, or its version recorded none."""
+    return max((rank.total_steps for rank in islice(summarise_ranks(folder, segment), RANKS_ASKED)), default=0)
 
 
 def counted_steps(folder: Path) -> int:
-    """Steps of all ranks that a resume would count: those of the checkpoints, and any that are stored and count.
+    """Count the steps of all ranks that a resume would count. Raises UsageError for transitions of a newer format."""
+    return _counted_steps(folder, _last_checkpoints(folder))
 
-    Raises UsageError for transitions of a newer format.
-    """
-    last = _last_checkpoints(folder)
-    if not last:
+
+def _counted_steps(folder: Path, checkpoints: list[Facts]) -> int:
+    if not checkpoints:
         return 0
-    return _surviving_steps(last[0], lambda: _resumed_steps(folder, last), lambda: _stored_steps(folder, last))
-
-
-def _stored_steps(folder: Path, last: list[Facts]) -> int:
-    """Steps of all ranks that the `last` checkpoint of each or the stored transitions hold."""
-    # h5py is slow to import.
-    from gala_mpi.runs.stored_steps import Listing, stored_progress
-
-    # A checkpoint's total may have steps of other ranks that those never stored.
-    saved = sum(facts.agent_steps for facts in last)
-    return max(saved, stored_progress(Listing.of(folder)).steps)
-
-
-def _resumed_steps(folder: Path, last: list[Facts]) -> int:
-    """Steps of all ranks that a resume takes from the `last` checkpoint of each."""
-    newest = max(last, key=lambda facts: facts.update)
+    if _stored_steps_count(checkpoints):
+        # A checkpoint's total may have steps of other ranks that those never stored.
+        return max(sum(one.agent_steps for one in checkpoints), stored_progress(Listing.of(folder)).steps)
+    newest = max(checkpoints, key=lambda one: one.update)
     if was_synchronous(newest):
         return newest.agent_steps * newest.size
-    oldest_s = max(facts.time_s for facts in last) - _outdated_s(newest)
-    own = {facts.rank: facts.agent_steps for facts in last if facts.time_s >= oldest_s or is_final(folder, facts)}
-    return steps_of_checkpoints(own, max(facts.total_steps for facts in last), newest.size)
+    oldest_s = max(one.time_s for one in checkpoints) - _outdated_s(newest)
+    own = {one.rank: one.agent_steps for one in checkpoints if one.time_s >= oldest_s or is_final(folder, one)}
+    return steps_of_checkpoints(own, max(one.total_steps for one in checkpoints), newest.size)
+
+
+def _stored_steps_count(checkpoints: list[Facts]) -> bool:
+    """Tell whether the checkpoints' algorithm learns from stored transitions. An unknown one does not."""
+    name = stored_setting(checkpoints[0].config, "learner", "algorithm") if checkpoints else None
+    return isinstance(name, str) and name in ALGORITHMS and spec_for(name).off_policy
+
+
+def _last_checkpoints(folder: Path) -> list[Facts]:
+    """Read each rank's newest checkpoint of the last segment, the newest first. Damaged ones are left out."""
+    readable = []
+    for path in newest_first(newest_checkpoints(folder)):
+        with contextlib.suppress(CheckpointError):
+            readable.append(read_facts(path))
+    return [one for one in readable if one.segment == readable[0].segment]
 
 
 def outdated_after_s(checkpoint_every_s: float | None) -> float:
-    """The training time by which a gossiping rank's checkpoint may lag the newest, and still be resumed."""
+    """Return the training time by which a gossiping rank's checkpoint may lag the newest, and still be resumed."""
     return max(OUTDATED_S, 2 * (checkpoint_every_s or LONGEST_INTERVAL_S))
 
 
-def _outdated_s(facts: Facts) -> float:
+def _outdated_s(checkpoint: Facts) -> float:
     with contextlib.suppress(KeyError, TypeError, AttributeError):
-        if facts.config["exchange"]["exchange"] != "none":
-            return outdated_after_s(facts.config["record"].get("checkpoint_every_s"))
+        if checkpoint.config["exchange"]["exchange"] != "none":
+            return outdated_after_s(checkpoint.config["record"].get("checkpoint_every_s"))
     return math.inf
 
 
 def steps_of_checkpoints(own: dict[int, int], known: int, size: int) -> int:
-    """The steps that count of `size` ranks, of which some left checkpoints of their `own` steps, by rank.
+    """Count the steps of all ranks by their checkpoints.
 
-    Steps after a checkpoint are lost with its rank, whoever knew of them. Of a rank that left none, all count that
-    were `known` to any.
+    Steps after a checkpoint are lost with its rank, whoever knew of them. Of a rank that left none, all count that any
+    other rank knew of.
+
+    Args:
+        own: For each rank that left a checkpoint, its own steps in it.
+        known: The most steps of all ranks that any checkpoint has.
+        size: The number of ranks.
     """
     saved = sum(own.values())
     return saved if len(own) == size else max(known, saved)
 
 
-def was_synchronous(facts: Facts) -> bool:
-    """Whether this checkpoint was written under all-reduce, where all ranks resume from the newest."""
-    return isinstance(exchange := facts.config.get("exchange"), dict) and exchange.get("exchange") == "allreduce"
+def was_synchronous(checkpoint: Facts) -> bool:
+    """Tell whether a checkpoint was written under all-reduce, where all ranks resume from the newest."""
+    return bool(stored_setting(checkpoint.config, "exchange", "exchange") == "allreduce")
 
 
-def steps_at_end(end: End, folder: Path) -> int:
-    """The steps that count of a run that has ended, or was killed. Raises UsageError as `counted_steps` does."""
-    if end.steps is None:
-        return counted_steps(folder)
-    if end.code != EXIT_ERROR and not end.unwritten:
-        return end.steps
-    reported = end.steps
-
-    def checkpointed() -> int:
-        return min(reported, counted_steps(folder)) if end.unwritten else reported
-
-    last = _last_checkpoints(folder)
-    if not last:
-        return checkpointed()
-    # After an error, steps under way are stored though the run has not counted them.
-    return _surviving_steps(last[0], checkpointed, lambda: _stored_steps(folder, last))
+def shares_budget(checkpoint: Facts) -> bool:
+    """Tell whether a checkpoint was written under --budget shared."""
+    return bool(stored_setting(checkpoint.config, "run", "budget") == "shared")
 
 
-def state_at_end(end: End, folder: Path, total_steps: int) -> str:
-    """In words, how a run has ended that was not killed."""
-    if end.code is None:
-        return ENDED
-    if end.code in AT_TIME_LIMIT and end.steps is not None and end.steps < total_steps:
-        last = _last_checkpoints(folder)
-        if last and _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s)):
-            return AT_TIME_LIMIT[end.code]
-    return MEANING.get(end.code, f"ended with exit code {end.code}")
-
-
-def recorded_steps(folder: Path, segment: int) -> int:
-    """Steps of all ranks by the newest metrics of a segment; 0 if it has none, or its version recorded none."""
-    # h5py is slow to import.
-    from gala_mpi.runs.reader import RunError, last_rows, read_file
-
-    found = [0]
-    with contextlib.suppress(OSError):
-        for rank in ranks_with_metrics(folder, segment)[:ASKED]:
-            with contextlib.suppress(RunError):
-                path = stored_rank_file(folder, rank, segment)
-                rows, _ = read_file(path, lambda file: last_rows(file, "progress", ("total_steps",), 2))
-                found += rows["total_steps"].tolist()
-    return int(max(found))
-
-
-def completed(end: End, folder: Path, total_steps: int) -> End:
-    """`end`, with what a clean exit left unrecorded: the steps, and exit code 0 if a limit was reached."""
-    if not end.ended or end.code is not None:
-        return end
-    last = _last_checkpoints(folder)
-    if not last:
-        return end
-    # A rank's view of the others lags behind. But it alone has the steps of ranks that were lost.
-    steps = max(sum(facts.agent_steps for facts in last), *(facts.total_steps for facts in last))
-    finished = steps >= total_steps or _reached_time_limit(folder, max(last, key=lambda facts: facts.time_s))
-    return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
-
-
-def shares_budget(facts: Facts) -> bool:
-    """Whether this checkpoint was written under --budget shared."""
-    return isinstance(run := facts.config.get("run"), dict) and run.get("budget") == "shared"
-
-
-def is_final(folder: Path, facts: Facts) -> bool:
-    """Whether a rank ended with the policy of this checkpoint because the whole job was ending.
+def is_final(folder: Path, checkpoint: Facts) -> bool:
+    """Tell whether a rank ended with the policy of this checkpoint because the whole job was ending.
 
     The others then only finished their rollouts, which may take minutes. False if the rank's metrics do not show it.
     """
-    # h5py is slow to import.
-    from gala_mpi.runs.growing_file import left_open
-    from gala_mpi.runs.reader import RunError, last_rows, read_file
-
     # With budgets of their own, slower ranks may have learned for most of the run since.
-    shared = shares_budget(facts)
-    path = stored_rank_file(folder, facts.rank, facts.segment)
-    with contextlib.suppress(OSError, RunError):
-        if shared and path.is_file() and not left_open(path):
-            rows, _ = read_file(path, lambda file: last_rows(file, "events", ("kind", "update"), LAST_EVENTS))
-            since = dict(takewhile(lambda row: row[0] != b"checkpoint", reversed(rows.tolist())))
-            return since.get(b"ended") == facts.update and b"diverged" not in since
-    return False
-
-
-def stopping_signal(folder: Path, segment: int) -> int:
-    """The number of the signal that stopped a segment, by the first rank that recorded one; else 0."""
-    # h5py is slow to import.
-    from gala_mpi.runs.reader import RunError, last_rows, read_file
-
-    with contextlib.suppress(OSError):
-        for rank in ranks_with_metrics(folder, segment):
-            with contextlib.suppress(RunError):
-                path = stored_rank_file(folder, rank, segment)
-                rows, _ = read_file(path, lambda file: last_rows(file, "events", ("kind", "text"), LAST_EVENTS))
-                name = dict(rows.tolist()).get(b"signal", b"").decode(errors="replace")
-                if name in signal.Signals.__members__:
-                    return signal.Signals[name].value
-    return 0
-
-
-def _newest_facts(folder: Path) -> Iterator[Facts]:
-    """The facts of each rank's newest checkpoint, if it can be read; newest first."""
-    for path in _newest_of_each_rank(folder):
-        with contextlib.suppress(CheckpointError):
-            yield read_facts(path)
-
-
-def _last_checkpoints(folder: Path) -> list[Facts]:
-    """Those of them that are of the last segment."""
-    found = list(_newest_facts(folder))
-    return [facts for facts in found if facts.segment == found[0].segment]
-
-
-def _newest_of_each_rank(folder: Path) -> list[Path]:
-    """Newest first: the checkpoint of a lost rank may be far older than the others."""
-    paths: list[Path] = []
-    for rank in ranks_with_checkpoints(folder):
-        with contextlib.suppress(CheckpointError, OSError):
-            paths += CheckpointFolder(folder, rank).newest_first()[:1]
-    return newest_first(paths)
-
-
-def _reached_time_limit(folder: Path, facts: Facts) -> bool:
-    """The limit counts from the segment's start, which only the metrics record."""
-    # Rarely needed, and h5py is slow to import.
-    from gala_mpi.runs.growing_file import growing_file
-
-    with contextlib.suppress(OSError, KeyError, TypeError, ValueError, RuntimeError):
-        limit_s = float(facts.config["run"]["time_limit_s"])
-        with growing_file(stored_rank_file(folder, facts.rank, facts.segment)) as (file, _):
-            begin_s = float(json.loads(file.attrs["resumed"])["time_s"]) if "resumed" in file.attrs else 0.0
-        return facts.time_s - begin_s >= limit_s
+    if shares_budget(checkpoint):
+        with contextlib.suppress(OSError, RunError):
+            rank = summarise_rank(stored_rank_file(folder, checkpoint.rank, checkpoint.segment))
+            return rank.ended_at(checkpoint.update)
     return False

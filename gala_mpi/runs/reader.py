@@ -8,31 +8,37 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import h5py
+import msgspec
 import numpy as np
 import numpy.typing as npt
 from h5py import h5d, h5l, h5o, h5s, h5t
 
 from gala_mpi.formats import NewerFormatError, check_format
+from gala_mpi.runs.comparable import stored_setting
 from gala_mpi.runs.growing_file import growing_file, left_open
 from gala_mpi.runs.schema import FIRST_TABLES, LATER_COLUMNS, SCHEMA_VERSION, TABLES
+from gala_mpi.validation import convert
 
 T = TypeVar("T")
 Rows = npt.NDArray[Any]
 # What is half written in one moment is whole in another: so often is it read, so far apart.
-TRIES, APART_S = 5, 0.1
+TRIES = 5
+APART_S = 0.1
 TYPES = {table.name: table.dtype(sketch_dimension=1) for table in TABLES}
 # What h5py raises depends on what is wrong with the file.
 UNREADABLE = (OSError, LookupError, ValueError, TypeError, RuntimeError, AttributeError, ArithmeticError)
-# Of steps and seconds: what the tables can hold.
-LARGEST_NUMBER = 2.0**63
 LONGEST_S = 1e10
+Counter = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Seconds = Annotated[float, msgspec.Meta(ge=0, lt=2**63)]
 
 
 class RunError(Exception):
@@ -47,44 +53,72 @@ class NewerRunError(RunError):
     """A file of a later version of gala-mpi."""
 
 
-def refuse_newer(path: Path, version: object, supported: int) -> None:
-    """Raise RunError if `version`, the format of the file at `path`, is an integer above `supported`."""
-    if isinstance(version, int | np.integer) and version > supported:
-        try:
-            check_format(int(version), supported)
-        except NewerFormatError as error:
-            raise NewerRunError(f"{path}: {error}") from error
+class Begin(msgspec.Struct, frozen=True):
+    """What a rank counts from in a segment: the attribute `resumed` of its file.
+
+    Attributes:
+        time_s: The training time before the segment.
+        agent_steps: The rank's steps before it.
+        updates: For each rank of the segment before, the update that it had reached.
+        update: This rank's updates before the segment.
+        times_s: For each rank that continued a rollout, when it wrote that checkpoint.
+    """
+
+    time_s: Seconds
+    agent_steps: Counter
+    updates: list[Counter]
+    update: Counter = 0
+    times_s: list[Seconds] = []
 
 
-def head_of(path: Path, file: h5py.File) -> dict[str, Any]:
-    """What is needed of the root's attributes. Raises RunError for an unknown schema, or one of UNREADABLE."""
+@dataclass(frozen=True)
+class Header:
+    """The attributes of a rank's file that readers need. `resumed` is None in the first segment."""
+
+    run_id: str
+    env_id: str
+    size: int
+    node: str
+    config: dict[str, Any]
+    resumed: Begin | None
+
+    @property
+    def begin(self) -> Begin:
+        """What the rank counts from."""
+        return self.resumed or Begin(0.0, 0, [])
+
+    @property
+    def until_s(self) -> float:
+        """The training time at which --time-limit-s ends the segment; infinite without a limit."""
+        limit_s = stored_setting(self.config, "run", "time_limit_s")
+        return self.begin.time_s + limit_s if isinstance(limit_s, int | float) and limit_s < LONGEST_S else math.inf
+
+
+def read_header(path: Path, file: h5py.File) -> Header:
+    """Read the attributes of the open file at `path`. Raises RunError for an unknown schema, or one of UNREADABLE."""
     attributes = file.attrs
     version = attributes.get("schema")
-    refuse_newer(path, version, SCHEMA_VERSION)
+    if isinstance(version, int | np.integer) and version > SCHEMA_VERSION:
+        try:
+            check_format(int(version), SCHEMA_VERSION)
+        except NewerFormatError as error:
+            raise NewerRunError(f"{path}: {error}") from error
     if version not in range(1, SCHEMA_VERSION + 1):
         raise RunError(f"{path}: schema {version} is unknown; expected 1 to {SCHEMA_VERSION}")
     for name in TYPES:
         if not _holds(file, name) and not predates(file, name):
             raise RunError(f"{path}: table {name} is missing; expected {', '.join(FIRST_TABLES)}")
-    resumed = json.loads(attributes["resumed"]) if "resumed" in attributes else None
-    if resumed is not None:
-        numbers = [resumed["time_s"], resumed["agent_steps"], resumed.get("update", 0), *resumed["updates"]]
-        numbers += resumed.get("times_s", [])
-        if not all(type(number) in (int, float) and 0 <= number < LARGEST_NUMBER for number in numbers):
-            raise ValueError("its attribute resumed is not what a run writes")
-    size, config = int(attributes["size"]), json.loads(attributes["config"])
+    size = int(attributes["size"])
     if not 0 < size < 10**6:
         raise ValueError(f"its attribute size is {size}")
-    if not isinstance(config, dict):
-        raise ValueError("its attribute config has no settings")
-    return {
-        "run_id": str(attributes["run_id"]),
-        "env_id": str(attributes["env_id"]),
-        "size": size,
-        "config": config,
-        "resumed": resumed,
-        "node": str(attributes.get("node", "")),
-    }
+    return Header(
+        run_id=str(attributes["run_id"]),
+        env_id=str(attributes["env_id"]),
+        size=size,
+        node=str(attributes.get("node", "")),
+        config=convert(json.loads(attributes["config"]), dict[str, Any], "config"),
+        resumed=convert(json.loads(attributes["resumed"]), Begin, "resumed") if "resumed" in attributes else None,
+    )
 
 
 def _holds(file: h5py.File, name: str) -> bool:
@@ -168,19 +202,19 @@ def lengths_of(file: h5py.File) -> dict[str, int]:
     return found
 
 
-def read_file(path: Path, read: Callable[[h5py.File], T]) -> T:
-    """What `read` gives of a file that may still be written. Raises DamagedError, soon, for one that cannot be read."""
+def read_file(path: Path, read: Callable[[h5py.File], T], tries: int = TRIES) -> T:
+    """Apply `read` to a file that may still be written. Raises DamagedError if all `tries` fail, or RunError."""
     if not path.is_file():
         raise RunError(f"{path}: cannot be read; expected an HDF5 file of a run")
-    left = TRIES
     while True:
-        growing, left = False, left - 1
+        growing = False
+        tries -= 1
         try:
             growing = left_open(path)
             with growing_file(path) as (file, _):
                 return read(file)
         except UNREADABLE as error:
-            if not (growing and left):
+            if not (growing and tries):
                 reason = (str(error).strip() or type(error).__name__).splitlines()[0]
                 raise DamagedError(f"{path}: cannot be read; expected an HDF5 file of a run ({reason})") from error
         time.sleep(APART_S)

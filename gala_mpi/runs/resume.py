@@ -33,8 +33,8 @@ from gala_mpi.runs.checkpoint import (
 from gala_mpi.runs.comparable import task_of
 from gala_mpi.runs.outcome import is_final, shares_budget, steps_of_checkpoints, was_synchronous
 from gala_mpi.runs.private_values import SETTINGS, concealed, new_key
-from gala_mpi.runs.run_folder import LEFT_OUT
 from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.files import LEFT_OUT
 from gala_mpi.settings.sections import DERIVED_FROM
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ FIXED = (
     "env",
     *("network", "hidden", "critic_hidden", "activation", "core", "core_size"),
     *("normalise_observations", "normalise_rewards", "centre_rewards", "normalise_frames", "centre_gradients"),
-    *("scale_actions", "variance_floor", "image_scale", "action_masks"),
+    *("scale_actions", "image_scale", "action_masks"),
     *("base_controller", "max_correction", "history", "action_history"),
     *("max_action_change", "initial_action"),
     *("algorithm", "optimiser"),

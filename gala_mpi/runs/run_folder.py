@@ -21,45 +21,54 @@ A segment's number is taken by making its configuration, which fails if it is th
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
 import tomllib
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
 
 from gala_mpi.errors import ConfigError, reaching
 from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
-from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, NewerFormatError, check_format
-from gala_mpi.legacy.metrics_names import OLD_METRICS, old_metrics_name
+from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, JsonFile, NewerFormatError, check_format
 from gala_mpi.runs.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
 from gala_mpi.runs.private_values import KEY_FILE, key_for, new_key, plain_arguments
-from gala_mpi.runs.upgrade import CONFIG_FORMAT, CONFIG_HEADER, upgrade_settings
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.files import CONFIG_BYTES, read_config
+from gala_mpi.settings.files import CONFIG_BYTES, as_toml, read_config
+from gala_mpi.settings.upgrade import CONFIG_FORMAT, upgrade_settings
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 RUN_FILE = "run.json"
 OF_A_RUN = (RUN_FILE, "config.toml", "checkpoints")
-# Belongs to one start of a run alone.
-LEFT_OUT = ("preset", "out", "resume", "time_limit_s")
 # Of files and folders, those of checkpoints too.
 SEGMENT_OF = re.compile(
     r"config(?:\.(?P<later>\d{1,9}))?\.toml|rank-\d{5,9}\.h5|"
     r"segment-(?P<folder>\d{1,9})(?:-update-\d{1,18}\.safetensors|-rank-\d{5,9}\.h5)?"
 )
+# The first release kept the metrics of all segments in the run's folder, with the segment in their names.
+METRICS_NAME = re.compile(r"rank-(?P<rank>\d{5,9})(?:\.(?P<segment>[1-9]\d{0,8}))?\.h5")
+METRICS_FOLDER = re.compile(r"segment-(?P<segment>[1-9]\d{0,8})")
 LAST_SEGMENT = 10**9 - 1
 SCRATCH = re.compile(
     r"(?:(?:config(?:\.\d{1,9})?\.toml|lease\.json|run\.json|digest\.key)\.[0-9a-f]{12}|rank-\d{5,9}\.h5)\.tmp"
 )
 A_RUN = "the folder of a run"
+
+
+class _Identity(msgspec.Struct):
+    run_id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    started: str = ""
+
+
+_IDENTITY = JsonFile(RUN_FILE, _Identity, RUN_FORMAT)
 
 
 @dataclass(frozen=True)
@@ -88,19 +97,31 @@ def rank_file(folder: Path, rank: int, segment: int = 0) -> Path:
     return _metrics_folder(folder, segment) / f"rank-{rank:05d}.h5"
 
 
+def flat_rank_file(folder: Path, rank: int, segment: int) -> Path:
+    """Return where the first release kept the metrics of a rank in a segment after the first."""
+    return folder / f"rank-{rank:05d}.{segment}.h5"
+
+
 def stored_rank_file(folder: Path, rank: int, segment: int) -> Path:
-    """`rank_file` for readers: the file of the earlier layout, if the run has that."""
-    old = folder / old_metrics_name(rank, segment)
-    return old if segment and os.path.lexists(old) else rank_file(folder, rank, segment)
+    """Return where to read the metrics of a rank and segment, in either layout."""
+    flat = flat_rank_file(folder, rank, segment)
+    return flat if segment and os.path.lexists(flat) else rank_file(folder, rank, segment)
 
 
-def ranks_with_metrics(folder: Path, segment: int) -> list[int]:
-    """The ranks that have a file of metrics in a segment, ascending; none if the folder cannot be read."""
+def metrics_files(folder: Path, segment: int) -> dict[int, Path]:
+    """List a segment's files of metrics by ascending rank, in either layout; none if the folder cannot be read."""
+    files = {}
     with contextlib.suppress(OSError):
-        names = [path.stem[5:] for path in _metrics_folder(folder, segment).glob("rank-*.h5")]
-        names += [old["rank"] for path in folder.glob(f"rank-*.{segment}.h5") if (old := OLD_METRICS.match(path.name))]
-        return sorted({int(name) for name in names if name.isdecimal()})
-    return []
+        for path in (*_metrics_folder(folder, segment).glob("rank-*.h5"), *folder.glob(f"rank-*.{segment}.h5")):
+            if (name := METRICS_NAME.fullmatch(path.name)) and int(name["segment"] or segment) == segment:
+                files[int(name["rank"])] = path
+    return dict(sorted(files.items()))
+
+
+def segments_with_metrics(folder: Path) -> list[int]:
+    """List the segments that have a file or a folder of metrics, ascending. Raises OSError."""
+    names = (METRICS_NAME.fullmatch(path.name) or METRICS_FOLDER.fullmatch(path.name) for path in folder.iterdir())
+    return sorted({int(name["segment"] or 0) for name in names if name})
 
 
 def _metrics_folder(folder: Path, segment: int) -> Path:
@@ -147,11 +168,11 @@ def _is_private(config: TrainConfig) -> bool:
     return bool(plain_arguments(config.as_dict()))
 
 
-def _shared(comm: Intracomm, make: object) -> RunInfo:
+def _shared(comm: Intracomm, make: Callable[[], RunInfo]) -> RunInfo:
     # It needs the C extension, and the analysis reads runs without that.
     from gala_mpi.mpi.collective import on_all_ranks
 
-    info = on_all_ranks(comm, lambda: make() if comm.rank == 0 else None)  # type: ignore[operator]
+    info = on_all_ranks(comm, lambda: make() if comm.rank == 0 else None)
     shared: RunInfo = comm.bcast(info)
     return shared
 
@@ -200,8 +221,7 @@ def _create(config: TrainConfig) -> RunInfo:
         raise _not_written(config.record.out or out, error) from error
     try:
         # First, and only if it is not there: with it the folder is this run's.
-        about = {"format": RUN_FORMAT, "run_id": info.run_id, "started": info.started}
-        write_new_file(out / RUN_FILE, json.dumps(about).encode())
+        write_new_file(out / RUN_FILE, _IDENTITY.encode(_Identity(info.run_id, info.started)))
     except FileExistsError as error:
         given = str(config.record.out or out)
         raise ConfigError.because("out", f"another run is starting in {given}; choose a different folder") from error
@@ -281,17 +301,14 @@ def _tidy_up(folder: Path, last: int) -> None:
 def run_id_of(folder: Path, setting: str = "resume") -> str:
     """The run's id. Raises ConfigError, of the setting that gave it, if this is no run's folder."""
     try:
-        about = json.loads(read_file(folder / RUN_FILE, CONFIG_BYTES))
-        if isinstance(about, dict):
-            check_format(about.get("format", 1), RUN_FORMAT)
+        identity = _IDENTITY.read(folder)
     except NewerFormatError as error:
         raise ConfigError.because(setting, f"{folder / RUN_FILE}: {error}") from error
-    except (OSError, ValueError, RecursionError) as error:
+    except (OSError, ValueError) as error:
         raise ConfigError(setting, str(folder), f"{A_RUN} ({RUN_FILE}: {first_line(error)})") from error
-    run_id = about.get("run_id") if isinstance(about, dict) else None
-    if not isinstance(run_id, str) or not re.fullmatch(r"[0-9a-f]{32}", run_id):
-        raise ConfigError(setting, str(folder), f"{A_RUN} ({RUN_FILE} has no run_id)")
-    return run_id
+    if identity is None:
+        raise ConfigError(setting, str(folder), f"{A_RUN} (it has no {RUN_FILE})")
+    return identity.run_id
 
 
 def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
@@ -319,8 +336,7 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
     except (OSError, ValueError, RecursionError) as error:
         reason = f"cannot read {path} ({first_line(error)}); restore it, or check that this is {A_RUN}"
         raise ConfigError.because(setting, reason) from error
-    # However it was edited, it must not be taken for a hand-written preset.
-    return read_config(f"{text}\n{CONFIG_HEADER}", setting, str(folder))
+    return read_config(text, setting, str(folder))
 
 
 def trained_config(folder: Path, setting: str) -> TrainConfig:
@@ -333,16 +349,3 @@ def trained_config(folder: Path, setting: str) -> TrainConfig:
 
 def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
-
-
-def as_toml(config: TrainConfig) -> str:
-    """The effective configuration as a preset of its own; what belongs to this start alone is left out."""
-    lines = [CONFIG_HEADER, f"format = {CONFIG_FORMAT}"]
-    for section, values in config.as_dict().items():
-        lines.append(f"\n[{section}]")
-        for name, value in values.items():
-            if value is not None and name not in LEFT_OUT:
-                # JSON's numbers, strings, booleans and flat lists are TOML's too.
-                text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
-                lines.append(f"{name} = {text}")
-    return "\n".join(lines) + "\n"

@@ -1,141 +1,129 @@
-"""The starts of a run, found by the files in its folder."""
+"""The starts of a run, found by the files of metrics in its folder."""
 
 from __future__ import annotations
 
 import contextlib
-import json
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.formats import LEASE_FORMAT, RUN_FORMAT
-from gala_mpi.legacy.metrics_names import OLD_METRICS
-from gala_mpi.runs.reader import DamagedError, RunError, head_of, read_file, refuse_newer
+from gala_mpi.formats import LEASE_FORMAT, RUN_FORMAT, JsonFile, NewerFormatError
+from gala_mpi.runs.checkpoint import LARGEST_COUNT
+from gala_mpi.runs.lease import LEASE_FILE
+from gala_mpi.runs.reader import Begin, DamagedError, Header, NewerRunError, RunError, read_file, read_header
+from gala_mpi.runs.run_folder import RUN_FILE, metrics_files, segments_with_metrics
 
-# In a rank's list of updates: of a rank whose checkpoints were gone.
-NOT_ITS_OWN = 2**43
-# Files that are missing or damaged are named up to so many.
+# At most this many missing or damaged files are named.
 NAMED = 20
-JSON_BYTES = 2**16
-FILE_NAME = re.compile(r"rank-(\d{5,9})\.h5")
-# Of the folder of a start after the first; the first one's files lie in the run's own.
-LATER = re.compile(r"segment-([1-9]\d{0,8})")
 
 
 @dataclass(frozen=True)
 class Segment:
-    """One start of a run: its ranks' files, and what it went on from, if it did.
+    """One start of a run.
 
-    `run_id`, `env_id`, `size`, `config` and `resumed` are the attributes of those names. `begins[rank]` has the
-    `agent_steps` and the `update` that a rank counts from, if not 0. `nodes[rank]` is the name of its node, if its file
-    has that. `damaged` are the ranks whose files cannot be read.
+    Attributes:
+        number: It counts the run's starts from 0.
+        run_id: As in the header of its lowest rank.
+        env_id: Likewise.
+        size: Likewise.
+        config: Likewise.
+        resumed: What that rank resumed from; None in the first segment.
+        files: The readable files of metrics, by rank.
+        begins: What each of those ranks counts from.
+        nodes: The name of each of those ranks' node; empty if its file lacks that.
+        damaged: The ranks whose files cannot be read.
     """
 
     number: int
     run_id: str
     env_id: str
     size: int
-    files: dict[int, Path]
     config: dict[str, Any]
-    resumed: dict[str, Any] | None
-    begins: dict[int, dict[str, Any]]
+    resumed: Begin | None
+    files: dict[int, Path]
+    begins: dict[int, Begin]
     nodes: dict[int, str]
     damaged: frozenset[int] = frozenset()
 
-    def went_on(self, rank: int) -> int | None:
-        """The update of its own that `rank` went on from, after which its rows of earlier segments are void.
+    @property
+    def begin_s(self) -> float:
+        """The training time at which it began."""
+        return self.resumed.time_s if self.resumed else 0.0
 
-        0 if the run began again, without a checkpoint; None in its first segment, and for a rank that took another's.
+    def went_on(self, rank: int) -> int | None:
+        """Return the update of its own that a rank resumed from, after which its rows of earlier segments are void.
+
+        It is 0 if the run began again without a checkpoint, and None in the first segment, and for a rank that took
+        another's checkpoint.
         """
         if self.resumed is None:
             return None
-        if self.resumed["time_s"] == 0:
+        if self.resumed.time_s == 0:
             return 0
-        updates = self.resumed["updates"]
-        return updates[rank] if rank < len(updates) and updates[rank] < NOT_ITS_OWN else None
+        updates = self.resumed.updates
+        return updates[rank] if rank < len(updates) and updates[rank] < LARGEST_COUNT else None
 
     def saved_s(self, rank: int) -> float:
-        """When `rank` wrote the checkpoint that it `went_on` from, if it continued a rollout from there; else 0."""
-        times_s = (self.resumed or {}).get("times_s", [])
-        return float(times_s[rank]) if rank < len(times_s) else 0.0
+        """Return when a rank wrote the checkpoint that it resumed from, if it continued a rollout from it; else 0."""
+        times_s = self.resumed.times_s if self.resumed else []
+        return times_s[rank] if rank < len(times_s) else 0.0
 
 
 def segments_of(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
-    """The starts of the run in `folder`, in order, at least one. Raises RunError if there is none that can be read.
-
-    Files that are left out since they are damaged are warned of.
-    """
+    """Read the starts of a run, in order. Raises RunError if none can be read; `warn` names damaged files."""
     if not folder.is_dir():
         raise RunError(f"{folder}: is no folder; expected the folder of a run")
-    _check_formats(folder)
-    files = _files_of(folder)
-    if not files:
-        raise RunError(f"{folder}: no file rank-00000.h5 or the like; expected the folder of a run")
-    segments, run_id, damaged = list[Segment](), None, list[DamagedError]()
-    for number, found in sorted(files.items()):
-        heads, errors = _heads(found)
-        damaged += errors.values()
-        if not heads:
+    _refuse_newer_run(folder)
+    segments: list[Segment] = []
+    damaged: list[DamagedError] = []
+    for number in segments_with_metrics(folder):
+        files = metrics_files(folder, number)
+        headers: dict[int, Header] = {}
+        for rank, path in files.items():
+            try:
+                headers[rank] = read_file(path, partial(read_header, path))
+            except DamagedError as error:
+                damaged.append(error)
+        if not headers:
             continue
-        first = heads[min(heads)]
-        run_id = run_id or first["run_id"]
-        for rank, head in heads.items():
-            if head["run_id"] != run_id:
-                raise RunError(
-                    f"{found[rank]}: belongs to run {head['run_id']}, others here to {run_id}; expected one run"
-                )
-        segments.append(
-            Segment(
-                number=number,
-                **{name: first[name] for name in ("run_id", "env_id", "size", "config", "resumed")},
-                files={rank: found[rank] for rank in heads},
-                begins={rank: head["resumed"] or {} for rank, head in heads.items()},
-                nodes={rank: head["node"] for rank, head in heads.items()},
-                damaged=frozenset(errors),
-            )
-        )
+        segments.append(_segment(number, files, headers))
+        run_id = segments[0].run_id
+        for rank, header in headers.items():
+            if header.run_id != run_id:
+                reason = f"belongs to run {header.run_id}, others here to {run_id}; expected one run"
+                raise RunError(f"{files[rank]}: {reason}")
+    if not segments and not damaged:
+        raise RunError(f"{folder}: no file rank-00000.h5 or the like; expected the folder of a run")
     if not segments:
         raise damaged[0]
-    for error in damaged[:NAMED]:
-        warn(str(error))
+    for error_of_file in damaged[:NAMED]:
+        warn(str(error_of_file))
     return segments
 
 
-def _check_formats(folder: Path) -> None:
+def _segment(number: int, files: dict[int, Path], headers: dict[int, Header]) -> Segment:
+    first = headers[min(headers)]
+    return Segment(
+        number=number,
+        run_id=first.run_id,
+        env_id=first.env_id,
+        size=first.size,
+        config=first.config,
+        resumed=first.resumed,
+        files={rank: files[rank] for rank in headers},
+        begins={rank: header.begin for rank, header in headers.items()},
+        nodes={rank: header.node for rank, header in headers.items()},
+        damaged=frozenset(files.keys() - headers.keys()),
+    )
+
+
+def _refuse_newer_run(folder: Path) -> None:
     """Raise RunError if the run has a newer format. Metrics can be read without these two files."""
-    for path, supported in ((folder / "run.json", RUN_FORMAT), (folder / "lease.json", LEASE_FORMAT)):
-        with contextlib.suppress(OSError, ValueError, AttributeError, RecursionError):
-            if path.is_file() and path.stat().st_size <= JSON_BYTES:
-                refuse_newer(path, json.loads(path.read_bytes()).get("format"), supported)
-
-
-def _files_of(folder: Path) -> dict[int, dict[int, Path]]:
-    """The run's metrics by segment and rank, in either layout."""
-    files = {0: _ranks_of(folder)}
-    for path in folder.iterdir():
-        if later := LATER.fullmatch(path.name):
-            files.setdefault(int(later[1]), {}).update(_ranks_of(path))
-        elif old := OLD_METRICS.fullmatch(path.name):
-            files.setdefault(int(old["segment"]), {})[int(old["rank"])] = path
-    return {number: found for number, found in files.items() if found}
-
-
-def _ranks_of(folder: Path) -> dict[int, Path]:
-    """The files of ranks in a segment's folder."""
-    if not folder.is_dir():
-        return {}
-    return {int(match[1]): path for path in folder.iterdir() if (match := FILE_NAME.fullmatch(path.name))}
-
-
-def _heads(files: dict[int, Path]) -> tuple[dict[int, dict[str, Any]], dict[int, DamagedError]]:
-    """What `head_of` gives of each rank's file, or what is wrong with it."""
-    heads, errors = {}, {}
-    for rank, path in sorted(files.items()):
+    for file in (JsonFile(RUN_FILE, dict, RUN_FORMAT), JsonFile(LEASE_FILE, dict, LEASE_FORMAT)):
         try:
-            heads[rank] = read_file(path, partial(head_of, path))
-        except DamagedError as error:
-            errors[rank] = error
-    return heads, errors
+            with contextlib.suppress(OSError):
+                file.read_if_intact(folder)
+        except NewerFormatError as error:
+            raise NewerRunError(f"{folder / file.name}: {error}") from error

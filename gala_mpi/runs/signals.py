@@ -1,44 +1,26 @@
-"""The file signals.json of a run: the names and units of its observations and actions, and its control period. Local.
-
-Rank 0 writes it at each start, if the environment declares any of these.
-"""
+"""The file signals.json of a run: the names and units of its observations and actions, and its control period."""
 
 from __future__ import annotations
 
-import json
 import math
 from collections import Counter
-from dataclasses import asdict
 from pathlib import Path
 
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.files import first_line, read_file, write_file
-from gala_mpi.formats import check_format
-from gala_mpi.signals import Signal, Signals
-
-__all__ = ["SIGNALS_FILE", "Signal", "Signals", "compare_signals", "read_signals", "write_signals"]
+from gala_mpi.files import first_line
+from gala_mpi.formats import JsonFile
+from gala_mpi.signals import Signals
 
 SIGNALS_FILE = "signals.json"
-# 2 adds `whole` and `ramp_from` to the actions.
-FORMAT = 2
-LARGEST_BYTES = 2**28
+# Format 2 adds `whole` and `ramp_from` to the actions.
+_SIGNALS = JsonFile(SIGNALS_FILE, Signals, format=2, largest_bytes=2**28)
 
 
 def read_signals(run: Path) -> Signals:
-    """The run's signals; without names and period for a run without the file. Raises UsageError."""
-    path = run / SIGNALS_FILE
+    """Read the run's signals. Without the file, they have no names and no period. Raises UsageError."""
     try:
-        found = json.loads(read_file(path, LARGEST_BYTES))
-        check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
-        observations = tuple(Signal(one["name"], one["unit"]) for one in found["observations"])
-        actions = tuple(
-            Signal(one["name"], one["unit"], whole=one.get("whole", False), ramp_from=one.get("ramp_from"))
-            for one in found["actions"]
-        )
-        return Signals(observations, actions, found["period_s"])
-    except FileNotFoundError:
-        return Signals()
-    except (OSError, ValueError, LookupError, TypeError, OverflowError, RecursionError) as error:
+        return _SIGNALS.read(run) or Signals()
+    except (OSError, ValueError) as error:
         raise unreadable(run, first_line(error)) from error
 
 
@@ -70,12 +52,12 @@ def compare_signals(own: Signals, run: Path, setting: str) -> list[str]:
 
 
 def write_signals(run: Path, signals: Signals) -> None:
-    """Store them, in the place of those of an earlier start. Raises UsageError."""
+    """Store the signals in place of those of an earlier start. Rank 0 does so at each start. Raises UsageError."""
     path = run / SIGNALS_FILE
     try:
         if signals == Signals():
             path.unlink(missing_ok=True)
         else:
-            write_file(path, json.dumps({"format": FORMAT, **asdict(signals)}, indent=1).encode())
+            _SIGNALS.write(run, signals)
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {first_line(error)}") from error

@@ -1,51 +1,53 @@
-"""The file spaces.json of a run: the environment's spaces, and what the policy assumes of their layout. Local.
-
-Format 1 holds only the layout, and exists only where that is not empty. Format 2 adds the spaces themselves, so that a
-policy loads without its environment.
-"""
+"""The file spaces.json of a run: the environment's spaces, and what the policy assumes of their layout."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from gala_mpi.errors import UsageError
-from gala_mpi.files import first_line, read_file, write_file
-from gala_mpi.formats import check_format
+from gala_mpi.files import first_line
+from gala_mpi.formats import JsonFile
 
 SPACES_FILE = "spaces.json"
-FORMAT = 2
-LARGEST_BYTES = 2**28
-KEYS = ("parts", "flattened", "action_bounds")
 
 
-def _read(run: Path) -> dict[str, Any]:
-    path = run / SPACES_FILE
+class _StoredSpaces(msgspec.Struct):
+    """Format 1 holds only the layout, and exists only where that is not empty.
+
+    Format 2 adds the `spaces` themselves, so that a policy loads without its environment.
+    """
+
+    parts: list[str]
+    flattened: list[str]
+    action_bounds: list[str]
+    spaces: Any = None
+
+
+_SPACES = JsonFile(SPACES_FILE, _StoredSpaces, format=2, largest_bytes=2**28)
+
+
+def _read_spaces_file(run: Path) -> _StoredSpaces:
     try:
-        found = json.loads(read_file(path, LARGEST_BYTES))
-        check_format(found.get("format") if isinstance(found, dict) else None, FORMAT)
-        for key in KEYS:
-            if not isinstance(found.get(key), list) or not all(isinstance(text, str) for text in found[key]):
-                raise ValueError(f"{key} is not a list of strings")
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, RecursionError) as error:
-        raise UsageError(f"{path} cannot be read: {first_line(error)}") from error
-    return dict(found)
+        return _SPACES.read(run) or _StoredSpaces([], [], [])
+    except (OSError, ValueError) as error:
+        raise UsageError(f"{run / SPACES_FILE} cannot be read: {first_line(error)}") from error
 
 
 def read_spaces(run: Path) -> dict[str, list[str]] | None:
-    """The stored layout (see `envs.layout`), or None if it is empty. Raises UsageError."""
-    found = _read(run)
-    return {key: found[key] for key in KEYS} if any(map(found.get, KEYS)) else None
+    """Read what the policy assumes of the layout of its spaces; None if it assumes nothing. Raises UsageError."""
+    stored = _read_spaces_file(run)
+    layout = {"parts": stored.parts, "flattened": stored.flattened, "action_bounds": stored.action_bounds}
+    return layout if any(layout.values()) else None
 
 
 def read_description(run: Path) -> Any:
-    """The stored spaces (see `envs.space_json`), unchecked; None without any. Raises UsageError."""
-    return _read(run).get("spaces")
+    """Read the JSON values that describe the run's spaces, unchecked; None if it has none. Raises UsageError."""
+    return _read_spaces_file(run).spaces
 
 
 def write_spaces(run: Path, layout: dict[str, list[str]], description: dict[str, Any] | None = None) -> None:
     """Store the layout and the description of the spaces. Raises OSError."""
-    write_file(run / SPACES_FILE, json.dumps({"format": FORMAT, **layout, "spaces": description}, indent=1).encode())
+    _SPACES.write(run, _StoredSpaces(**layout, spaces=description))

@@ -19,14 +19,13 @@ import h5py
 import numpy as np
 
 from gala_mpi.runs.checkpoint import LARGEST_COUNT, LARGEST_SUM, Facts
-from gala_mpi.runs.reader import RunError, StoredTable, head_of, predates, read_file
-from gala_mpi.runs.run_folder import ranks_with_metrics, stored_rank_file
+from gala_mpi.runs.reader import RunError, StoredTable, predates, read_file, read_header
+from gala_mpi.runs.run_folder import metrics_files, stored_rank_file
+from gala_mpi.runs.summary import MOST_EPISODES
 from gala_mpi.runs.transitions import Stored, examine, transition_files
 
 # The tables whose rows give a rank's steps at an instant.
 COUNTING = ("progress", "updates", "episodes")
-# Of a rank and segment, so many of the last episodes are read for the mean return.
-MOST_EPISODES = 20_000
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class Listing:
         """List the folder. The metrics tell of a rank whose transitions were deleted."""
         paths = transition_files(folder)
         highest = dict(paths.keys())
-        sizes = {segment: 1 + max([rank, *ranks_with_metrics(folder, segment)]) for segment, rank in highest.items()}
+        sizes = {segment: 1 + max([rank, *metrics_files(folder, segment)]) for segment, rank in highest.items()}
         return cls(folder, paths, sizes)
 
 
@@ -113,11 +112,10 @@ def _of_rank(listing: Listing, examine_file: Callable[[Path], Stored | None], se
 
 
 def _read_progress(path: Path, stored_steps: int, file: h5py.File) -> RankProgress:
-    head = head_of(path, file)
-    begin = head["resumed"] or {}
-    begin_steps = int(begin.get("agent_steps", 0))
-    update = int(begin.get("update", 0))
-    time_s = float(begin.get("time_s", 0))
+    header = read_header(path, file)
+    begin_steps = header.begin.agent_steps
+    update = header.begin.update
+    time_s = header.begin.time_s
     for name in COUNTING:
         if not predates(file, name):
             table = StoredTable(file, name)
@@ -127,7 +125,7 @@ def _read_progress(path: Path, stored_steps: int, file: h5py.File) -> RankProgre
                 time_s = max(time_s, float(row["time_s"]))
     if max(update, begin_steps, time_s) >= LARGEST_COUNT:
         raise ValueError("its counts are damaged")
-    return RankProgress(stored_steps, head["size"], begin_steps, update, time_s)
+    return RankProgress(stored_steps, header.size, begin_steps, update, time_s)
 
 
 def _rows_up_to(table: StoredTable, column: str, limit: int) -> int:

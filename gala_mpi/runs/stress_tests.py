@@ -1,24 +1,15 @@
-"""The file stress.json of a run: its latest stress test. `eval --stress` writes it, the report reads it. Local.
-
-Its names are only ever shown: nothing in it is imported or run.
-"""
+"""The file stress.json of a run: its latest stress test. `eval --stress` writes it, the report reads it."""
 
 from __future__ import annotations
 
-import json
-import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import ClassVar, TypeVar
 
-from gala_mpi.files import read_file, write_file
-from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.runs.comparisons import BETTER, EQUAL, FAILS_MORE, UNDECIDED, WORSE, without_values
+from gala_mpi.formats import Finite, JsonFile
+from gala_mpi.runs.comparisons import BETTER, EQUAL, FAILS_MORE, FORMAT, UNDECIDED, WORSE, without_values
 
-# Format 1 lacks the outcome FAILS_MORE and `failed_episodes`, and has the values of arguments.
-FORMAT = 2
-LARGEST_BYTES = 2**22
 UNDISTURBED = "none"
 # The gravest comes first.
 VERDICTS = {
@@ -48,7 +39,7 @@ class Row:
 
     family: str
     label: str
-    returns: tuple[float, ...] = ()
+    returns: tuple[Finite, ...] = ()
     outcomes: tuple[str, ...] = ()
     skipped: str = ""
     failure: str = ""
@@ -123,46 +114,30 @@ class StressTest:
 T = TypeVar("T", bound=StressTest)
 
 
+def _test_file(kind: type[T]) -> JsonFile[T]:
+    return JsonFile(kind.file, kind, FORMAT, largest_bytes=2**22)
+
+
 def write_stress_test(run: Path, run_id: str, test: StressTest) -> None:
-    """Store it in place of the last one. Raises OSError, and NewerFormatError if a later version wrote the file."""
-    try:
-        read_test(type(test), run, run_id)
-    except NewerFormatError:
-        raise
-    except ValueError:
-        pass
-    write_file(run / test.file, json.dumps({"format": FORMAT, "run_id": run_id, **asdict(test)}, indent=1).encode())
+    """Store a test in place of the last one. Raises OSError, and NewerFormatError if a later version wrote the file."""
+    file = _test_file(type(test))
+    # This refuses a newer file.
+    file.read_if_intact(run, run_id)
+    file.write(run, test, run_id)
 
 
 def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
-    """The run's test of this kind, if it has one. Raises OSError, and ValueError if the file is damaged or too new."""
-    try:
-        found = json.loads(read_file(run / kind.file, LARGEST_BYTES))
-        check_format(found["format"], FORMAT)
-        if found["run_id"] != run_id:
-            return None
-        players = tuple(map(str, found["players"]))
-        conditions = tuple(_condition(one, len(players)) for one in found["conditions"])
-        if not conditions[0].returns:
-            raise ValueError("its first row has no returns")
-        about = str(found["checkpoints"]), without_values(str(found["changes"]))
-        return kind(players, conditions, bool(found["greedy"]), int(found["episodes"]), *about)
-    except FileNotFoundError:
+    """Read the run's test of this kind, if it has one. Raises OSError, and ValueError for a damaged or too new file."""
+    if (test := _test_file(kind).read(run, run_id)) is None:
         return None
-    except (LookupError, TypeError, OverflowError, RecursionError) as error:
-        raise ValueError("it is no table of returns") from error
+    if not test.conditions or not test.conditions[0].returns:
+        raise ValueError("its first row has no returns")
+    if not all(_fits(row, len(test.players)) for row in test.conditions):
+        raise ValueError("a condition's results do not fit the controllers")
+    return replace(test, changes=without_values(test.changes))
 
 
-def _condition(given: Any, players: int) -> Row:
-    returns = tuple(map(float, given["returns"]))
-    outcomes = tuple(given["outcomes"])
-    skipped = str(given["skipped"])
-    failure = str(given.get("failure", ""))
-    counts = (0, players) if failure else (0 if skipped else players,)
-    is_whole = len(returns) in counts and all(map(math.isfinite, returns))
-    if not is_whole or len(outcomes) >= players or set(outcomes) - {BETTER, *VERDICTS}:
-        raise ValueError("a condition's results do not fit the players")
-    steps = int(given.get("steps", 0))
-    note = str(given.get("note", ""))
-    failed = int(given.get("failed_episodes", 0))
-    return Row(str(given["family"]), str(given["label"]), returns, outcomes, skipped, failure, steps, note, failed)
+def _fits(row: Row, controllers: int) -> bool:
+    """Tell whether a row has a return for each controller unless it has a reason not to, and valid outcomes."""
+    counts = (0, controllers) if row.failure else (0 if row.skipped else controllers,)
+    return len(row.returns) in counts and len(row.outcomes) < controllers and set(row.outcomes) <= {BETTER, *VERDICTS}

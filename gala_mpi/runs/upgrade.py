@@ -9,10 +9,6 @@ import re
 from collections.abc import Mapping
 from typing import TypeVar
 
-from gala_mpi.settings.files import CONFIG_HEADER as CONFIG_HEADER
-from gala_mpi.settings.upgrade import CONFIG_FORMAT as CONFIG_FORMAT
-from gala_mpi.settings.upgrade import upgrade_settings as upgrade_settings
-
 T = TypeVar("T")
 
 CHECKPOINT_FORMAT = 5

@@ -295,7 +295,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("command", [name for name in COMMANDS if name not in ("convert", "evidence", "robustness")])
+@pytest.mark.parametrize("command", [name for name in COMMANDS if name != "convert"])
 def test_runs_of_a_group_follow_each_other(command: str, runs: list[Path], tmp_path: Path) -> None:
     done = analyse(command, *runs, "--by", "exchange", "--out", tmp_path)
     assert done.returncode == 0, done.stderr

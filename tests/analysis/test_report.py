@@ -212,7 +212,8 @@ def test_a_run_without_its_lease_has_ended_if_its_files_are_closed(whole: bool, 
     recorder.flush()
     if whole:
         recorder.close()
-    assert findings.how_it_ended(read_run(tmp_path)) == {"ended": whole, "goes_on": False}
+    outcome = findings.read_outcome(read_run(tmp_path))
+    assert (outcome.was_killed, outcome.is_running) == (not whole, False)
     recorder.close()
 
 

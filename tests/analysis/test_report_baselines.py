@@ -11,6 +11,7 @@ from gala_analysis.report.figures import figures
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
+from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.runs.comparisons import (
     COMPARISONS_FILE,
     MOST,
@@ -19,6 +20,8 @@ from gala_mpi.runs.comparisons import (
     checkpoints_mark,
     read_comparisons,
 )
+from gala_mpi.runs.lease import End
+from gala_mpi.runs.outcome import Outcome
 
 WON = Comparison("pid:control", "rank 0", 40, True, 30, 1, -2.3, -2.7, 0.3, 0.5, "now", "")
 LOST = replace(WON, policy_return=-15.0, low=-13.0, high=-11.0, greedy=False)
@@ -63,7 +66,10 @@ def test_an_exact_difference_is_decided(plain, gain, tone, word):
 
 
 def test_a_run_that_goes_on_has_outgrown_it(plain):
-    assert beats(replace(plain, comparisons=[WON], end=plain.end | {"goes_on": True})).tone == "unknown"
+    assert (
+        beats(replace(plain, comparisons=[WON], outcome=Outcome(plain.run.folder, 0, End(code=EXIT_HELD), 1))).tone
+        == "unknown"
+    )
 
 
 def test_the_page_asks_only_if_there_is_one_and_shows_names_as_text(plain):

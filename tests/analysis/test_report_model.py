@@ -64,7 +64,7 @@ def test_the_stored_prediction_is_drawn_with_its_name_and_unit(plain, tmp_path):
     ("changes", "words"),
     [
         ({"format": 2}, "newer gala-mpi"),
-        ({"horizon": None}, "no prediction"),
+        ({"horizon": None}, "horizon must be"),
         ({"courses": [{"name": "a", "unit": "", "real": [1], "predicted": [np.nan], "deviation": 1}]}, "lacks numbers"),
         ({"run_id": "another"}, ""),
     ],

@@ -17,6 +17,8 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.trackers import mlflow_name
 from gala_analysis.user_metrics import MEANINGS
+from gala_mpi.runs.lease import End
+from gala_mpi.runs.outcome import Outcome
 from gala_mpi.runs.run_folder import rank_file
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.train.records.metrics import Metrics
@@ -26,7 +28,7 @@ CONFIG = TrainConfig(environment=EnvironmentConfig(simulators=1))
 
 
 def metrics_of(recorder):
-    return Metrics(recorder, CONFIG, None, None, None, 0.0, None)
+    return Metrics(recorder, CONFIG, flat=None, exchange=None, stopwatch=None)
 
 
 def record(metrics, rank, update, value):
@@ -37,7 +39,7 @@ def record(metrics, rank, update, value):
     if update > 25:
         metrics.note_scalar(*when, KEY, np.array([value + 2 * rank]))
     if rank == 0 and update % 5 == 0:
-        metrics.note_evaluation(update, update, 16 * update, [-value - 1, -value + 1], [3, 5], {KEY: 0.5})
+        metrics.note_evaluation(update, update, 16 * update, [-value - 1, -value + 1], [3, 5], values={KEY: 0.5})
 
 
 @pytest.fixture(scope="module")
@@ -102,9 +104,10 @@ def test_the_report_has_them_as_text_and_counts_every_restart(folder):
         "é, last training episodes</th><td>21 (known for 20 of 40 episodes)<" in shown and "<td>a late warning" in shown
     )
     assert "evaluation return, best</th><td>\N{MINUS SIGN}15<" in shown
+    finished = Outcome(found.run.folder, 1, End(ended=True, code=0), 1)
     for end_s, head in ((19.9, "It finished"), (30.0, "It finished early")):
         stop = pd.DataFrame({"kind": ["stopped"], "end_s": end_s})
-        assert verdicts.ended(replace(found, events=stop, end=found.end | {"code": 0})).head == head
+        assert verdicts.ended(replace(found, events=stop, outcome=finished)).head == head
 
 
 @pytest.mark.extended

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from gala_mpi.diagnostics.watch import lines
-from gala_mpi.diagnostics.watch.view import RUNNING, Rank, View
+from gala_mpi.diagnostics.watch.view import RUNNING, RankView, View
 from gala_mpi.units import legible, rounded
 
 
@@ -34,7 +34,7 @@ def test_a_measurement_keeps_three_digits():
 
 @pytest.mark.parametrize(("mean", "text"), [(-0.00031, "-0.00031"), (-1250.0, "-1250.00")])
 def test_watch_shows_them(mean, text):
-    rank = Rank(0, RUNNING, steps_per_s=0.2, mean_return=-0.00031, staleness=3.0, distance=0.00012)
+    rank = RankView(0, RUNNING, steps_per_s=0.2, mean_return=-0.00031, staleness=3.0, distance=0.00012)
     view = View("run", "Task-v0", RUNNING, False, 50.0, 10, 100, 0.2, mean, 20, (rank,), None, (), None, None)
     assert lines.cells(rank)[2:6] == ("0.2", "-0.00031", "3", "0.00012")
     assert {"0.2", text} <= {*lines.summary(view).split()}

@@ -25,8 +25,8 @@ from choices import LEARNERS, choices, named, with_another
 from gymnasium.spaces import Box, Discrete, Tuple
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from learners import make_learner
-from policies import mlp, policy_for
+from learners import small_learner
+from policies import policy_for
 from safetensors.numpy import load, save
 
 from gala_mpi import files
@@ -35,8 +35,7 @@ from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
-from gala_mpi.learning.algorithms.on_policy.learner import Learner
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.runs import checkpoint
 from gala_mpi.runs.checkpoint import (
     BEST,
@@ -127,11 +126,15 @@ def test_any_bytes_give_a_checkpoint_or_are_refused(noise: bytes, place: int, sk
 
 def forged(change: Any) -> bytes:
     """A file with another set of facts, and the digest that goes with it."""
-    values = {"format": 1, **dataclasses.asdict(FACTS)}
+    values = json.loads(FACTS.to_json())
     change(values)
     made = dataclasses.replace(FACTS)
     object.__setattr__(made, "to_json", lambda: json.dumps(values))
     return encode(TENSORS, made)
+
+
+def test_a_forgery_without_a_change_is_read():
+    assert repr(decode(forged(lambda values: None))[0]) == repr(FACTS)
 
 
 @pytest.mark.parametrize(
@@ -320,43 +323,22 @@ def test_numbers_of_a_run_that_blows_up_can_be_read() -> None:
     assert repr(decode(encode(TENSORS, large))[0]) == repr(large)
 
 
-def learner_of(config: LearnerConfig, seed: int = 1) -> tuple[FlatParameters, Learner]:
-    flat = FlatParameters(mlp(4, (64, 64), 2, torch.Generator().manual_seed(seed)))
-    return flat, make_learner(flat, config, 1e-2)
-
-
-def around(learner):
-    """Its algorithm, without simulators."""
-    simulators = SimpleNamespace(actions=SimpleNamespace(choices=()))
-    model = SimpleNamespace(actor=SimpleNamespace(heads=()))
-    algorithm = OnPolicy(SimpleNamespace(config=TrainConfig(), model=model, simulators=simulators), learner)
-    algorithm._collector = SimpleNamespace(state=dict, steps=0)
-    return algorithm
-
-
-def checkpointer(
-    folder: CheckpointFolder,
-    rank: int,
-    size: int,
-    *,
-    synchronous: bool = False,
-    learner: tuple[FlatParameters, Learner] | None = None,
-) -> Checkpointer:
+def checkpointer(folder, rank, size, *, synchronous=False, learner=None):
     """One of a rank without a network, or with that of a learner. Checkpoints are due every 300 s."""
     plain = SimpleNamespace(data=torch.zeros(2), by_name=lambda values: {"w": values})
-    flat, learning = learner or (plain, None)
-    exchange = SimpleNamespace(
-        synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], go_on_from=lambda *_: None
-    )
-    parts: Any = SimpleNamespace(
-        flat=flat,
-        algorithm=around(learning) if learning else SimpleNamespace(optimisers={}, state=dict),
+    return Checkpointer(
+        folder,
+        Identity("0" * 32, 0, rank, size, {}),
+        flat=learner.flat if learner else plain,
+        algorithm=learner or SimpleNamespace(optimisers={}, state=dict),
         moments=NONE,
-        exchange=exchange,
+        exchange=SimpleNamespace(
+            synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], go_on_from=lambda *_: None
+        ),
         run_table=SimpleNamespace(total_steps=0, resume_from=lambda *_: None),
         stopwatch=SimpleNamespace(seconds={}),
+        every_s=300.0,
     )
-    return Checkpointer(folder, parts, Identity("0" * 32, 0, rank, size, {}), 300.0)
 
 
 @pytest.mark.parametrize("synchronous", [False, True])
@@ -393,37 +375,36 @@ def test_a_checkpoint_that_failed_is_tried_again_and_the_best_needs_some_episode
     assert read(folder.path / BEST, 10**6).facts.update == 5 and folder.best_return(10**6, accept) == 9.0
 
 
-@pytest.mark.parametrize("choice", LEARNERS, ids=named)
+@pytest.mark.parametrize("choice", [one for one in LEARNERS if one.algorithm in ("a2c", "ppo")], ids=named)
 def test_the_optimiser_goes_on_from_a_checkpoint_as_if_nothing_had_been(choice: LearnerConfig, tmp_path: Path) -> None:
     random_numbers = torch.Generator().manual_seed(1)
-    before, after = learner_of(choice, seed=1), learner_of(choice, seed=2)
+    before, after, older = (small_learner(choice) for _ in range(3))
 
-    def step(flat: FlatParameters, learner: Learner, gradient: torch.Tensor) -> None:
-        flat.grad.copy_(gradient)
-        learner._step(1e-2, measure=False)
+    def step(learner, gradient):
+        learner.flat.grad.copy_(gradient)
+        learner.descent.step(1e-2)
         learner.updates += 1
 
     for _ in range(3):
-        step(*before, torch.randn(before[0].size, generator=random_numbers))
-    # A state that stays zero is none, or is not the one that `_optimise` works on.
-    assert all(values.any() for values in before[1].optimiser.state.values()), before[1].optimiser.state.keys()
+        step(before, torch.randn(before.flat.size, generator=random_numbers))
+    # A state that stays zero is none, or is not the one that the step works on.
+    assert all(values.any() for values in before.optimiser.state.values()), before.optimiser.state.keys()
     folder = CheckpointFolder(tmp_path, 0)
     (tmp_path / "run.json").write_text('{"run_id": "%s"}' % ("0" * 32))
-    checkpointer(folder, 0, 1, learner=before).save(before[1].updates, 0, 10.0)
+    checkpointer(folder, 0, 1, learner=before).save(before.updates, 0, 10.0)
     found = read(folder.newest_first()[0], 10**6)
     resumption = Resumption(found, found, own=False, size_before=1, agent_steps=[0], updates=[3], time_s=10.0)
     checkpointer(folder, 0, 1, learner=after).restore(resumption)
     del found.tensors["optimiser.steps"]
-    older = learner_of(choice)
     checkpointer(folder, 0, 1, learner=older).restore(resumption)
-    assert older[1].optimiser.steps == after[1].optimiser.steps == 3
-    gradient = torch.randn(before[0].size, generator=random_numbers)
-    for flat, learner in (before, after):
-        step(flat, learner, gradient)
+    assert older.optimiser.steps == after.optimiser.steps == 3
+    gradient = torch.randn(before.flat.size, generator=random_numbers)
+    for learner in (before, after):
+        step(learner, gradient)
     tensors = [
-        named_tensors(flat, around(learner))
+        named_tensors(learner.flat, learner)
         | {"updates": torch.tensor(learner.updates), "steps": learner.optimiser.steps}
-        for flat, learner in (before, after)
+        for learner in (before, after)
     ]
     for name, values in tensors[0].items():
         assert torch.equal(values, tensors[1][name]), name
@@ -435,7 +416,9 @@ def held(section: LearnerConfig | PolicyConfig) -> dict[str, torch.Size]:
     network = section if isinstance(section, PolicyConfig) else PolicyConfig()
     task = Tuple((Box(0, 255, (8, 8, 3), np.uint8), Box(-1, 1, (4,))))
     flat = FlatParameters(policy_for(task, Discrete(2), torch.Generator(), **vars(network)))
-    return {name: one.shape for name, one in named_tensors(flat, around(make_learner(flat, learning, 1e-2))).items()}
+    optimiser = OPTIMISERS[learning.optimiser](flat.data, flat.grad, learning)
+    tensors = named_tensors(flat, SimpleNamespace(optimisers={"optimiser": optimiser}))
+    return {name: one.shape for name, one in tensors.items()}
 
 
 def test_a_setting_that_changes_what_a_checkpoint_holds_is_fixed() -> None:

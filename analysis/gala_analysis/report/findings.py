@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
+import math
 import numbers
-import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,11 +24,14 @@ from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.choice import Choice, choose
+from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line
 from gala_mpi.runs.comparable import OF_ATARI
 from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.runs.condition_tests import ConditionTest
 from gala_mpi.runs.growing_file import left_open
+from gala_mpi.runs.lease import End, LeaseError, Pulse
+from gala_mpi.runs.outcome import Outcome
 from gala_mpi.runs.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
 from gala_mpi.runs.reader import RunError, read_file
 from gala_mpi.runs.stress_tests import StressTest, T, read_test
@@ -62,8 +63,8 @@ class Findings:
     run: Run
     about: dict[str, Any]
     """The attributes of its first file; the topology and the reward threshold of its last start."""
-    end: dict[str, Any]
-    """Of the lease: `ended`, and `code` and `steps` where they were noted; `goes_on` if it is touched still."""
+    outcome: Outcome
+    """How its last start has ended, as `gala-mpi status` says it."""
     curve: pd.DataFrame
     """`learning_curves.curve`: one row an episode, of a long run some of them."""
     seams: pd.DataFrame
@@ -116,7 +117,7 @@ class Findings:
         """Why an evaluation that stored these does not describe the run as it is now; empty if it does."""
         if changes:
             return f"played on another environment ({changes})"
-        if self.end["goes_on"] or checkpoints != self.checkpoints:
+        if self.outcome.is_running or checkpoints != self.checkpoints:
             return "the run has trained on, or its checkpoints have changed"
         if policy and self.choice and not self.choice.is_named(policy):
             return "it is of another policy than the run's"
@@ -155,8 +156,7 @@ class Findings:
     @property
     def begins_late(self) -> bool:
         """Whether the files of the first start are missing."""
-        resumed = self.run.segments[0].resumed
-        return resumed is not None and resumed["time_s"] > 0
+        return self.run.segments[0].begin_s > 0
 
     @property
     def ranks(self) -> int:
@@ -199,7 +199,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         group=group,
         run=run,
         about={**first, "topology": last.get("topology", ""), "reward_threshold": last.get("reward_threshold")},
-        end=how_it_ended(run),
+        outcome=read_outcome(run),
         curve=curve,
         seams=learning_curves.seams(run),
         cost=efficiency.cost(run),
@@ -287,30 +287,22 @@ def spread(time_s: pd.Series, values: pd.Series) -> pd.DataFrame:
     return table.reset_index(drop=True)
 
 
-def how_it_ended(run: Run) -> dict[str, Any]:
-    """What `Findings.end` has."""
-    try:
-        lease = json.loads(run.lease.read_text("utf-8"))
-    except (OSError, ValueError):
-        lease = {}
-    if not isinstance(lease, dict):
-        lease = {}
-    open_files = any(left_open(path) for path in run.segments[-1].files.values())
-    # Of a run that was copied without its lease, files that are closed tell that it has ended.
-    ended = lease.get("ended") is True or type(lease.get("code")) is int or not (lease or open_files)
-    return {**lease, "ended": ended, "goes_on": not ended and open_files and is_touched(run.lease)}
-
-
-def is_touched(path: Path) -> bool:
-    """Whether somebody touches a file now."""
-    try:
-        before = path.stat().st_mtime
-        # Clocks may differ, but not by so much.
-        if abs(time.time() - before) > CLOCKS_DIFFER_S:
-            return False
-        time.sleep(TOUCHED_S)
-        # What was opened is asked for anew, where a file system remembers.
-        with path.open("rb") as file:
-            return os.fstat(file.fileno()).st_mtime != before
-    except OSError:
-        return False
+def read_outcome(run: Run) -> Outcome:
+    """Find out how the run's last start has ended. Unlike `status`, this also takes a copy without the lease."""
+    last = run.segments[-1]
+    has_open_files = any(map(left_open, last.files.values()))
+    # Without a lease that can be read, closed files show that the run has ended.
+    end = End(ended=not has_open_files)
+    with contextlib.suppress(LeaseError, OSError):
+        # Clocks may differ, but not by this much.
+        is_recent = abs(time.time() - run.lease.stat().st_mtime) <= CLOCKS_DIFFER_S
+        pulse = Pulse(run.folder)
+        end, _ = pulse.look(last.number)
+        if end == End() and has_open_files and is_recent:
+            time.sleep(TOUCHED_S)
+            pulse.look(last.number)
+            end = End(code=EXIT_HELD) if pulse.beats else end
+    budget = math.inf
+    with contextlib.suppress(RunError):
+        budget = run.number("total_steps")
+    return Outcome(run.folder, last.number, end, budget)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -11,13 +12,13 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_time
 from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
 from gala_mpi.runs.reader import RunError
+from gala_mpi.runs.trend import Sample, Trend, standard_deviation, trend
 from gala_mpi.units import count_of, rounded
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
 FEWEST_UPDATES = 25
-# By so many of its own standard errors a difference of returns is none of chance, and by so many standard deviations of
-# single episodes it is large.
-SURE, LARGE = 4.0, 1.0
+# A difference of returns is large from this many standard deviations of single episodes on.
+LARGE = 1.0
 # Of what was gained at best: who keeps less has lost it again.
 KEPT = 0.7
 NOT_LEARNED = "It has not learned"
@@ -106,20 +107,25 @@ def _improved(found: Findings) -> Verdict:
     # Of a long run the curve has but some of the episodes; but the means are of all.
     first = returns[: max(curve.index.get_loc(opening.name) + 1, int(fewest))]
     last = returns[-min(WINDOW, len(returns) // 2) :]
-    variances = np.array([first.var(ddof=1), last.var(ddof=1)])
-    error = np.sqrt(variances[0] / opening["episodes_in_window"] + variances[1] / closing["episodes_in_window"])
-    spread, gained = np.sqrt(variances.mean()), end - begin
+    before = Sample(int(opening["episodes_in_window"]), begin, standard_deviation(first))
+    after = Sample(int(closing["episodes_in_window"]), end, standard_deviation(last))
+    # A longer run has had more chances of a lucky peak.
+    looks = max(len(returns) // ENOUGH_EPISODES, 1)
+    spread = math.hypot(before.deviation, after.deviation) / math.sqrt(2)
+    gained = end - begin
     peak = full.loc[full["mean_return"].idxmax()]
     best = float(peak["mean_return"])
     way = f"The mean return went from {rounded(begin)} to {rounded(end)}"
-    if best - begin > max(SURE * error, LARGE * spread) and gained < KEPT * (best - begin):
+    at_best = replace(after, mean=best)
+    has_peaked = trend(before, at_best, looks=looks) is Trend.RISING and best - begin > LARGE * spread
+    if has_peaked and gained < KEPT * (best - begin):
         return Verdict(
             "bad",
             "It learned, then regressed",
             f"The mean return rose from {rounded(begin)} to {rounded(best)} at {clock_time(peak['time_s'])}, and is "
             f"{rounded(end)} at the end.",
         )
-    if abs(gained) <= SURE * error:
+    if trend(before, after, looks=looks) is Trend.FLAT:
         # The final mean may still hold the first episodes.
         early = _has_just_begun(found) or len(returns) - closing["episodes_in_window"] < len(first)
         return Verdict(*(("unknown", TOO_EARLY) if early else ("bad", NOT_LEARNED)), f"{way}, which is within noise.")
@@ -127,10 +133,10 @@ def _improved(found: Findings) -> Verdict:
         return Verdict("bad", "It got worse", f"{way}.")
     if gained < LARGE * spread:
         return Verdict("look", "It has begun to learn", f"{way}, less than one standard deviation of the returns.")
-    still = "" if end > best - SURE * error else f" The best was {rounded(best)}."
-    after = full[(full["mean_return"] - begin >= KEPT * gained).cummax()]
-    if len(after) and (low := float(after["mean_return"].min())) - begin < gained / 2:
-        low_s = float(after["time_s"][after["mean_return"].idxmin()])
+    still = f" The best was {rounded(best)}." if trend(at_best, after, looks=looks) is Trend.FALLING else ""
+    later = full[(full["mean_return"] - begin >= KEPT * gained).cummax()]
+    if len(later) and (low := float(later["mean_return"].min())) - begin < gained / 2:
+        low_s = float(later["time_s"][later["mean_return"].idxmin()])
         still += f" Meanwhile it fell back to {rounded(low)}, at {clock_time(low_s)}."
     return Verdict("good", "It learned", f"{way}.{still}")
 

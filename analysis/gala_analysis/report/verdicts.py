@@ -16,7 +16,6 @@ from gala_analysis.report.findings import Findings
 from gala_analysis.report.learning import learned
 from gala_analysis.report.wording import BEGINS_LATE, NAMED, TOO_EARLY, Verdict, clock_time, lasting, listed
 from gala_analysis.throughput import OWN, PARTS, profiled, speed, stragglers, where
-from gala_mpi.exit_codes import AT_TIME_LIMIT
 from gala_mpi.runs.growing_file import left_open
 from gala_mpi.runs.reader import RunError
 from gala_mpi.units import legible, rounded
@@ -101,7 +100,7 @@ def dropped(found: Findings) -> Verdict:
 def _before_the_ends(found: Findings) -> pd.DataFrame:
     """`Findings.whole` without the end of each segment, in which healthy ranks finish one after another."""
     whole, events = found.whole, found.events
-    begins_s = [one.resumed["time_s"] if one.resumed else 0.0 for one in found.run.segments]
+    begins_s = [one.begin_s for one in found.run.segments]
     for segment, begin_s, end_s in zip(found.run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
         faults = events[events["kind"].isin(["silent", "diverged"]) & events["begin_s"].between(begin_s, end_s)]
         healthy = found.alive[(found.alive["segment"] == segment.number) & ~found.alive["rank"].isin(faults["rank"])]
@@ -183,40 +182,31 @@ ENDS = {
 
 def ended(found: Findings) -> Verdict:
     """How the run's last start came to its end."""
-    end, last = found.end, f"The last record is at {clock_time(found.last_s)}."
-    if end["goes_on"]:
+    outcome = found.outcome
+    last = f"The last record is at {clock_time(found.last_s)}."
+    if outcome.is_running:
         return Verdict("unknown", "It is still running", last)
-    if not end["ended"]:
+    if outcome.was_killed:
         more = f"{last} It was probably killed; gala-mpi status checks that."
         return Verdict("bad", "It did not exit cleanly", more)
-    code = end.get("code")
-    resumed, stops = found.run.segments[-1].resumed, found.events[found.events["kind"] == "stopped"]
+    code = outcome.end.code
+    stops = found.events[found.events["kind"] == "stopped"]
     # A stop that was resumed from lies before its checkpoint.
-    if code == 0 and (stops["end_s"] > (resumed["time_s"] if resumed else 0)).any():
+    if code == 0 and (stops["end_s"] > found.run.segments[-1].begin_s).any():
         return Verdict("good", "It finished early", f"A callback or --stop-at-return ended it. {last}")
-    if code in AT_TIME_LIMIT and _at_time_limit(found):
+    if code is not None and outcome.at_time_limit:
         more = f"{last} The budget is not spent; --resume continues the run."
-        return Verdict(ENDS[code][0], AT_TIME_LIMIT[code].capitalize(), more + (f" Exit code {code}." if code else ""))
+        return Verdict(ENDS[code][0], outcome.state.capitalize(), more + (f" Exit code {code}." if code else ""))
     tone, head = (
         ENDS.get(code, ("look", f"It ended with exit code {code}")) if code is not None else ("good", "It ended")
     )
     return Verdict(tone, head, f"{last}" + (f" Exit code {code}." if code else ""))
 
 
-def _at_time_limit(found: Findings) -> bool:
-    """Whether the last start had a time limit, and exited with steps left."""
-    steps = found.end.get("steps")
-    try:
-        found.run.number("time_limit_s")
-        return isinstance(steps, int) and steps < found.run.number("total_steps")
-    except RunError:
-        return False
-
-
 def _kills(found: Findings) -> list[str]:
     """A sentence on the starts before the last in which no rank closed its file, if there are any."""
     killed = [
-        (segment.number + 1, following.resumed["time_s"])
+        (segment.number + 1, following.begin_s)
         for segment, following in itertools.pairwise(found.run.segments)
         if following.resumed and all(map(left_open, segment.files.values()))
     ]
@@ -256,7 +246,7 @@ def wrong(found: Findings) -> Verdict:
             verbs |= {"count": len(events), "s": "s"[: len(events) > 1]}
             said.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
     kills = _kills(found)
-    if not said and (end := ended(found)).tone in ("bad", "look") and found.end.get("code") != 75:
+    if not said and (end := ended(found)).tone in ("bad", "look") and found.outcome.end.code != 75:
         more = "".join(f" {text}." for text in kills)
         return Verdict(end.tone, end.head, f"The metrics do not say why; see the job's output.{more}")
     said += kills

@@ -17,11 +17,10 @@ from gala_mpi.diagnostics.watch.view import Event, View
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.runs.run_folder import RUN_FILE, SCRATCH
-from gala_mpi.settings import arguments
 from gala_mpi.settings.marks import Positional
 from gala_mpi.units import duration
 
-DESCRIPTION = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
+HELP = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
 
 On a terminal: curves, a table of all ranks, and events; ? shows help, q quits. In a log or a pipe: one line per
 refresh and per event, until the run ends. Watching does not affect the run.
@@ -59,14 +58,8 @@ class WatchOptions:
             raise ConfigError("every_s", self.every_s, "at least 0.1 seconds")
 
 
-def help_text(_args: list[str]) -> str:
-    """What `gala-mpi watch --help` prints."""
-    return arguments.help_text(WatchOptions, "watch", DESCRIPTION)
-
-
-def run(args: list[str]) -> int:
-    """Watch a run; returns the exit code. Raises UsageError for what is no run."""
-    options = arguments.parse(WatchOptions, "watch", args)
+def run(options: WatchOptions) -> int:
+    """Watch a run, and return the exit code. Raises UsageError for what is no run."""
     if not options.once:
         _wait_for_run(options.run)
     observer = Observer(options.run)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gala_mpi.diagnostics.watch.view import RUNNING, Event, Rank, View, clock, number
+from gala_mpi.diagnostics.watch.view import RUNNING, Event, RankView, View, clock, number
 from gala_mpi.units import legible, steps_of_budget
 
 NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
 
 
-def cells(rank: Rank) -> tuple[str, ...]:
+def cells(rank: RankView) -> tuple[str, ...]:
     """A rank's numbers, in the order of NAMES."""
     return (
         str(rank.rank),

@@ -20,6 +20,7 @@ from textual.widgets import DataTable, Footer, Static
 
 from gala_mpi.diagnostics.watch.course import Numbers, means
 from gala_mpi.diagnostics.watch.drawing import area, bar
+from gala_mpi.diagnostics.watch.lines import cells
 from gala_mpi.diagnostics.watch.view import (
     ENDED,
     LOST,
@@ -28,7 +29,7 @@ from gala_mpi.diagnostics.watch.view import (
     STARTING,
     UNREADABLE,
     Event,
-    Rank,
+    RankView,
     View,
     clock,
     number,
@@ -159,7 +160,7 @@ class Curve(Widget):
         return text
 
 
-class Events(Static):
+class EventList(Static):
     """What has happened, the newest first."""
 
     def show(self, events: tuple[Event, ...]) -> None:
@@ -184,7 +185,7 @@ class Help(ModalScreen[None]):
 
 
 # Name, width, and by what to sort.
-COLUMNS: tuple[tuple[str, int | None, Callable[[Rank], float | str]], ...] = (
+COLUMNS: tuple[tuple[str, int | None, Callable[[RankView], float | str]], ...] = (
     ("rank", 5, lambda rank: rank.rank),
     ("state", 10, lambda rank: (UNREADABLE, LOST, SILENT, STARTING, ENDED, RUNNING).index(rank.state)),
     ("steps/s", 8, lambda rank: rank.steps_per_s),
@@ -201,7 +202,7 @@ class Ranks(DataTable[Text]):
 
     def __init__(self) -> None:
         super().__init__(cursor_type="none", zebra_stripes=False)
-        self._ranks: tuple[Rank, ...] = ()
+        self._ranks: tuple[RankView, ...] = ()
         self.by, self.falling = 0, False
 
     def on_mount(self) -> None:
@@ -217,18 +218,18 @@ class Ranks(DataTable[Text]):
             self.ordered_columns[index].label = Text(text if name in ON_THE_LEFT else text.rjust(width or 0))
         self.refresh()
 
-    def show(self, ranks: tuple[Rank, ...]) -> None:
+    def show(self, ranks: tuple[RankView, ...]) -> None:
         """Show them in the order that is chosen. Cells that stay as they are cost nothing."""
         self._ranks = ranks
         key = COLUMNS[self.by][2]
 
-        def place(rank: Rank) -> tuple[bool, float | str, int]:
+        def place(rank: RankView) -> tuple[bool, float | str, int]:
             value = key(rank)
             # What is not known comes last.
             unknown = isinstance(value, float) and math.isnan(value)
             return unknown != self.falling, 0.0 if unknown else value, rank.rank
 
-        rows = [cells(rank) for rank in sorted(ranks, key=place, reverse=self.falling)]
+        rows = [_coloured_cells(rank) for rank in sorted(ranks, key=place, reverse=self.falling)]
         if len(rows) != self.row_count:
             self.clear()
             self.add_rows(rows)
@@ -249,15 +250,13 @@ class Ranks(DataTable[Text]):
         self.sort_by(event.column_index, event.column_index == self.by and not self.falling)
 
 
-def cells(rank: Rank) -> list[Text]:
-    """A rank's line."""
-    colour = COLOURS[rank.state]
-    numbers = [number(rank.steps_per_s), number(rank.mean_return, 2), number(rank.staleness), number(rank.distance, 3)]
+def _coloured_cells(rank: RankView) -> list[Text]:
+    index, state, *numbers, node = cells(rank)
     return [
-        Text(str(rank.rank), justify="right"),
-        Text(rank.state, colour),
+        Text(index, justify="right"),
+        Text(state, COLOURS[state]),
         *(Text(text, justify="right") for text in numbers),
-        Text(rank.node, "dim"),
+        Text(node, "dim"),
     ]
 
 
@@ -276,21 +275,22 @@ class WatchApp(App[None]):
     * { scrollbar-background: $background; scrollbar-color: $surface-lighten-2; }
     #metrics { display: none; max-height: 3; padding: 0 1; }
     Head { height: 3; padding: 0 1; }
-    Curve, Events, Ranks { border: round $surface-lighten-2; border-title-color: $text-muted; background: $background; }
-    Curve, Events { width: 1fr; padding: 0 1; border-subtitle-color: $text; }
+    Curve, EventList, Ranks { border: round $surface-lighten-2; border-title-color: $text-muted; }
+    Curve, EventList, Ranks { background: $background; }
+    Curve, EventList { width: 1fr; padding: 0 1; border-subtitle-color: $text; }
     #curves { height: 7; }
     Curve { height: 1fr; }
     #body, Ranks { height: 1fr; }
     #body { overflow: hidden; }
     Ranks { scrollbar-size: 0 1; background-tint: transparent; }
     Ranks > .datatable--header { background: $background; color: $text-muted; text-style: bold; }
-    Events { height: 7; text-wrap: nowrap; text-overflow: ellipsis; }
+    EventList { height: 7; text-wrap: nowrap; text-overflow: ellipsis; }
     Footer { background: $background; }
     .-wide #body { layout: horizontal; }
     .-wide Ranks { width: 84; }
-    .-wide Events { height: 1fr; }
-    .-low #curves, .-low Events, .-middle Events { display: none; }
-    .-wide.-middle Events { display: block; }
+    .-wide EventList { height: 1fr; }
+    .-low #curves, .-low EventList, .-middle EventList { display: none; }
+    .-wide.-middle EventList { display: block; }
     Help { align: center middle; }
     Help > Static { width: auto; max-width: 100%; height: auto; max-height: 100%; padding: 1 3; }
     Help > Static { border: round $primary; background: $surface; }
@@ -302,7 +302,7 @@ class WatchApp(App[None]):
         self.HORIZONTAL_BREAKPOINTS = [(0, "-narrow"), (116, "-wide")]
         self.VERTICAL_BREAKPOINTS = [(0, "-low"), (20, "-middle"), (30, "-high")]
         self._look, self._every_s, self._answered_s = look, every_s, time.monotonic()
-        self._head, self._ranks, self._events = Head(), Ranks(), Events()
+        self._head, self._ranks, self._events = Head(), Ranks(), EventList()
         self._metrics = Static(id="metrics")
         self._ranks.border_title, self._events.border_title = "ranks", "events"
         self._returns = Curve("mean return", CYAN, 1, from_zero=False)

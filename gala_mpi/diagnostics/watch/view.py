@@ -9,18 +9,19 @@ from datetime import timedelta
 from gala_mpi.diagnostics.watch.course import Numbers
 from gala_mpi.units import count_of, legible, spans
 
-# Of a rank.
-RUNNING, SILENT, LOST, ENDED = "running", "silent", "lost", "ended"
-STARTING, UNREADABLE = "starting", "unreadable"
-# Of a run, until it is known whether it goes on.
+# The states of a rank.
+RUNNING = "running"
+SILENT = "silent"
+LOST = "lost"
+ENDED = "ended"
+STARTING = "starting"
+UNREADABLE = "unreadable"
+# The state of a run until it is known whether it is running.
 LOOKING = "looking"
-BACK = "back"
-# Events that say all by their name.
-PLAIN = (SILENT, UNREADABLE, BACK, LOST, "diverged", "checkpoint")
 
 
 @dataclass(frozen=True)
-class Rank:
+class RankView:
     """A rank now. Numbers that are not known are NaN.
 
     `staleness` is that of its oldest neighbour, in updates, `distance` that of its parameters to the mean of all ranks.
@@ -37,17 +38,17 @@ class Rank:
 
 @dataclass(frozen=True)
 class Event:
-    """What happened to some ranks at an instant of training; `said` says more."""
+    """What happened to some ranks at an instant of training; `detail` says more."""
 
     time_s: float
     kind: str
     ranks: tuple[int, ...]
-    said: str = ""
+    detail: str = ""
 
     @property
     def text(self) -> str:
         """It in words."""
-        return f"{self.kind}: {spans(self.ranks)}" + (f", {self.said}" if self.said else "")
+        return f"{self.kind}: {spans(self.ranks)}" + (f", {self.detail}" if self.detail else "")
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ class View:
     steps_per_s: float
     mean_return: float
     episodes: int
-    ranks: tuple[Rank, ...]
+    ranks: tuple[RankView, ...]
     stalest: tuple[int, int, int] | None
     """Sender, receiver and staleness in updates of the edge whose last message is the oldest."""
     events: tuple[Event, ...]

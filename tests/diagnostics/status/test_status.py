@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import io
 import json
 import shutil
 from pathlib import Path
 
+import h5py
 import pytest
 from conftest import MPIS, Once
 
-from gala_mpi.diagnostics.status import StatusOptions, report, status_of
+from gala_mpi.cli.main import parse_options
+from gala_mpi.diagnostics import status
+from gala_mpi.diagnostics.status import StatusOptions, status_of
 from gala_mpi.errors import UsageError
 from gala_mpi.exit_codes import MEANING
 from gala_mpi.runs import lease
@@ -36,6 +41,12 @@ def run(once: Once, tmp_path: Path) -> Path:
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "WAIT_S", 0.1)
+
+
+def report(args):
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        code = status.run(parse_options("status", args))
+    return printed.getvalue().removesuffix("\n"), code
 
 
 def test_a_finished_run_says_so(run: Path) -> None:
@@ -173,6 +184,15 @@ def test_a_run_at_its_time_limit_has_not_finished(code, run):
     config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 900\nstop_at_return = 500"))
     said, exit_code = report([str(run)])
     assert exit_code == code and "time limit reached" in said and "finished" not in said and "--resume" in said
+
+
+@pytest.mark.parametrize(("limit_s", "state"), [(1e-6, "time limit reached"), (1e6, "finished")])
+def test_the_time_limit_is_found_in_a_copy_without_checkpoints(limit_s, state, run):
+    shutil.rmtree(run / "checkpoints")
+    with h5py.File(run / "rank-00000.h5", "r+") as file:
+        file.attrs["config"] = json.dumps({"run": {"time_limit_s": limit_s}})
+    write_lease(run, run_id_of(run), 0, End(ended=True, code=0, steps=320))
+    assert status_of(run).state == state
 
 
 def test_steps_that_could_not_be_written_do_not_count(run):

@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 from simulated_run import ALONE, SimulatedRun
 
-from gala_mpi.diagnostics.watch import command, consensus, observer
+from gala_mpi.cli.main import parse_options
+from gala_mpi.diagnostics.watch import command, observer
 from gala_mpi.diagnostics.watch.course import MOST_POINTS, Course
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.diagnostics.watch.view import View
@@ -33,6 +34,10 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def no_resume_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "RESUME_WITHIN_S", 0)
+
+
+def watch(args):
+    return command.run(parse_options("watch", args))
 
 
 def states(view: View) -> list[str]:
@@ -90,7 +95,7 @@ def test_a_run_from_its_first_file_to_its_end_and_over_a_second_start(tmp_path: 
 
 def test_settings_that_are_written_after_the_first_look_are_shown_and_none_before(tmp_path):
     config = TrainConfig(
-        RunConfig(total_steps=300), EnvironmentConfig("CartPole-v1"), record=RecordConfig(out=tmp_path)
+        run=RunConfig(total_steps=300), environment=EnvironmentConfig("CartPole-v1"), record=RecordConfig(out=tmp_path)
     )
     create_run(config, ALONE)
     text = (tmp_path / "config.toml").read_text()
@@ -198,9 +203,9 @@ def test_distances_are_of_one_instant_however_late_each_file_was_read() -> None:
         return np.array(rows, [("time_s", "f8"), ("sketch", "f4", 2)])
 
     read = {0: range(4, 8), 1: range(5, 9), 2: range(6, 10), 3: range(2), 4: range(0)}
-    found = consensus.distances({rank: sketches(rank, instants) for rank, instants in read.items()}, 10.0)
+    found = observer.consensus_distances({rank: sketches(rank, instants) for rank, instants in read.items()}, 10.0)
     assert found == pytest.approx({0: 1, 1: 0, 2: 1})
-    assert consensus.distances({0: sketches(0, range(4)), 4: sketches(4, range(0))}, 10.0) == {}
+    assert observer.consensus_distances({0: sketches(0, range(4)), 4: sketches(4, range(0))}, 10.0) == {}
 
 
 def test_a_curve_covers_the_whole_run_however_many_points_there_were() -> None:
@@ -220,7 +225,7 @@ def test_info_keys_are_means_of_the_last_episodes_of_all_ranks(tmp_path, capsys)
             run.append(rank, "episode_info", {"update": 1, "episode": episode, "name": name, "value": value})
         run.append(0, "evaluations", {"update": 1, "mean_return": episode})
     run.end(0)
-    assert command.run([str(run.folder), "--once"]) == 0
+    assert watch([str(run.folder), "--once"]) == 0
     assert "|  is_success 0.5, [b]drag 174.5, evaluation return 199\n" in capsys.readouterr().out
 
 
@@ -229,12 +234,12 @@ def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFix
     run.tell(60, "ended", 0, 1, text="exit code 0")
     run.write(0, 60)
     run.end(0)
-    assert command.run([str(run.folder)]) == 0
+    assert watch([str(run.folder)]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "0:01:00  |  ended: ranks 0-1, exit code 0" and lines[1].startswith(
         "0:01:00  |  finished  |  93,600 of 100,000"
     )
-    assert command.run([str(run.folder), "--once"]) == 0
+    assert watch([str(run.folder), "--once"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[-3].split() == ["rank", "state", "steps/s", "return", "staleness", "distance", "node"]
     assert lines[-1].split()[:3] == ["1", "ended", "-"]
@@ -250,7 +255,7 @@ def test_plain_text_for_logs_and_pipes(tmp_path: Path, capsys: pytest.CaptureFix
 )
 def test_what_cannot_be_watched_is_told(args: list[str], said: str) -> None:
     with pytest.raises(UsageError, match=said):
-        command.run(args)
+        watch(args)
 
 
 def test_a_moment_without_the_folder_ends_nothing(tmp_path: Path) -> None:
@@ -271,7 +276,7 @@ def test_a_moment_without_the_folder_ends_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("most", "expected"), [(20_000, (252.5, 100, False)), (1000, (5, 50, True))])
 def test_a_simulator_in_a_long_episode_stays_in_the_mean_or_makes_it_provisional(most, expected, tmp_path, monkeypatch):
-    monkeypatch.setattr("gala_mpi.diagnostics.watch.rank_file.MOST_EPISODES", most)
+    monkeypatch.setattr("gala_mpi.runs.summary.MOST_EPISODES", most)
     run = SimulatedRun(tmp_path / "run", 1, simulators=2, log_info=("drag",))
     for number, (simulator, value) in enumerate([(1, 500)] * 50 + [(0, 5)] * 2000):
         run.append(0, "episodes", {"update": 1, "env_index": simulator, "episode_return": value})
@@ -298,7 +303,7 @@ def test_the_last_line_in_a_pipe_covers_all_ranks(tmp_path, monkeypatch, capsys)
     run = SimulatedRun(tmp_path / "run", 4)
     run.write(0, 100)
     run.end()
-    command.run([str(run.folder)])
+    watch([str(run.folder)])
     last = capsys.readouterr().out.splitlines()[-1]
     assert "296,000 of" in last and "over 20 episodes" in last
 
@@ -321,7 +326,7 @@ def test_a_queued_job_is_waited_for(exists, tmp_path, monkeypatch, capsys):
         run.end(0)
 
     while_it_sleeps(monkeypatch, lambda: None, train)
-    assert command.run([str(folder)]) == 0
+    assert watch([str(folder)]) == 0
     first, last = capsys.readouterr().out.splitlines()
     assert "waiting" in first and str(folder) in first and "finished  |  8,000 of 8,000" in last
 
@@ -329,11 +334,11 @@ def test_a_queued_job_is_waited_for(exists, tmp_path, monkeypatch, capsys):
 def test_the_wait_for_a_job_ends_and_other_paths_get_none(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "QUEUED_S", 0)
     with pytest.raises(UsageError, match="no run has begun"):
-        command.run([str(tmp_path / "misspelt")])
+        watch([str(tmp_path / "misspelt")])
     (tmp_path / "notes").touch()
     for path in (tmp_path, tmp_path / "notes", tmp_path / "notes" / "run"):
         with pytest.raises(UsageError, match="expected the folder of a run"):
-            command.run([str(path)])
+            watch([str(path)])
 
 
 @pytest.mark.parametrize(("queued_s", "waited_s"), [(0, 120), (600, 720)])
@@ -350,7 +355,7 @@ def test_a_missing_folder_is_waited_for_only_while_a_job_is_queued(queued_s, wai
 
     monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=sleep))
     with pytest.raises(UsageError, match="no queued job"):
-        command.run([str(tmp_path / "misspelt")])
+        watch([str(tmp_path / "misspelt")])
     assert sum(pauses) == waited_s
 
 
@@ -366,6 +371,6 @@ def test_the_old_end_is_not_shown_for_a_resume_that_is_starting(tmp_path, monkey
         run.end(0)
 
     while_it_sleeps(monkeypatch, lambda: run.resume(10), finish)
-    assert command.run([str(run.folder)]) == 0
+    assert watch([str(run.folder)]) == 0
     first, last = capsys.readouterr().out.splitlines()
     assert "running  |  8,000 of" in first and "finished  |  16,000 of" in last

@@ -19,7 +19,7 @@ from textual.geometry import Size
 from textual.widgets import Static
 
 from gala_mpi.diagnostics.watch.observer import Observer
-from gala_mpi.diagnostics.watch.screen import Curve, Events, Head, Help, Ranks, WatchApp
+from gala_mpi.diagnostics.watch.screen import Curve, EventList, Head, Help, Ranks, WatchApp
 from gala_mpi.diagnostics.watch.view import View
 
 PATIENCE_S = 120
@@ -66,7 +66,7 @@ def test_keys_sort_explain_and_quit(size: tuple[int, int], tmp_path: Path) -> No
             assert "running" in str(app.query_one(Head).render())
             assert all(curve.display and curve.region.height for curve in app.query(Curve)) == (size[1] > 20)
             assert "[/b]drag 2.5 (known for 1 of" in app.query_one("#metrics").render_line(0).text
-            assert "lost: rank 7" in str(app.query_one(Events).content)
+            assert "lost: rank 7" in str(app.query_one(EventList).content)
             await pilot.press("question_mark")
             assert isinstance(app.screen, Help) and "running" in str(app.screen.query_one(Static).content)
             await pilot.press("x")
