@@ -144,6 +144,16 @@ def _differ(name: str, one: Any, other: Any, key: bytes | None) -> bool:
     return digest(name, one, key) != digest(name, other, key)
 
 
+def holds_period_means(transitions_format: int, environment: EnvironmentConfig) -> bool:
+    """Tell whether stored transitions hold means over a period, which format 1 observed in place of its end."""
+    if transitions_format > 1 or not environment.is_task_file:
+        return False
+    # Only a task file needs the plants, which are slow to import.
+    from gala_mpi.plants.kind import TaskFileKind
+
+    return TaskFileKind(environment).observes_averages()
+
+
 def without_values(environment: Any, key: bytes) -> str | None:
     """Put digests into what `describe_environment` gave for transitions before format 2. None if that is damaged."""
     try:

@@ -23,7 +23,10 @@ AGENT_BITS = 32
 
 def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: int) -> Transcriber:
     """Have the simulators make transitions, from their next reset on. Raises UsageError."""
-    kind_of(config.environment).check_transitions()
+    traits = kind_of(config.environment).traits
+    # Transitions have no form for stacked frames and lost lives.
+    if traits.frames_per_step:
+        raise ConfigError.because("record_transitions", f"not available for {traits.title}; leave it out")
     spaces = Spaces.of(simulators)
     if spaces.plain.described["spaces"] is None:
         raise UsageError("transitions cannot be stored: give the observation's Dict strings or integers as keys")
