@@ -119,7 +119,7 @@ def test_help_is_printed_once_and_starts_no_mpi(one_mpi: Mpi) -> None:
     done = one_mpi.run(4, "-m", "gala_mpi", "train", "--help", timeout_s=90)
     assert done.returncode == 0
     assert done.stdout.count("--time-limit-s") == 1
-    code = "import sys; import gala_mpi.cli.main as cli; cli.help_text('train', []); assert 'mpi4py.MPI' not in sys.modules"
+    code = "import sys, gala_mpi.cli.main as c; c.help_text('train', []); assert 'mpi4py.MPI' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=240)
 
 
