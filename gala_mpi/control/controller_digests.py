@@ -1,234 +1,169 @@
-"""Digests of a controller's code and gains, by which a later edit is noticed. Local.
-
-They cover the functions and classes that the controller names, in its own module and in others that are not installed,
-the constants that these read, and the attributes of a new instance. Comments, docstrings and layout do not count.
-"""
+"""Digests of a base controller's files and gains, by which a later edit is noticed."""
 
 from __future__ import annotations
 
 import ast
 import contextlib
-import dis
 import functools
 import hashlib
 import inspect
-import logging
+import itertools
 import sys
-import sysconfig
 import textwrap
 from collections.abc import Iterator, Mapping
-from pathlib import Path
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
-import torch
 
-from gala_mpi.control.controllers import Controller, find_controller, instantiate
-from gala_mpi.control.corrected import SETTING
+from gala_mpi.control.controllers import BASE_SETTING, UserController, find_controller
+from gala_mpi.control.isolation import is_users_module
 from gala_mpi.envs.seeding import save_globals, seed_globals
-from gala_mpi.errors import ConfigError
-from gala_mpi.runs.controller_file import CONTROLLER_FILE, read_digests
 
 # They end cycles, and bound the work for an object that holds a whole model.
-DEEPEST = 12
-MOST_VALUES = 100_000
-# Another machine may round a derived gain differently.
-DIGITS = 10
-MOST_NAMED = 3
-WHOLE = "the controller"
-INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+DEEPEST_GAIN = 6
+MOST_PARTS = 10_000
 
 
-def digests_of(name: str, *, reset: bool | None = None) -> dict[str, str]:
-    """A digest for each part of the base controller `name`, such as "PI.__call__" or "GAIN". Raises ConfigError.
+def digest_controller(name: str) -> dict[str, str]:
+    """Compute a digest for each part of the base controller `name`, such as "pid.py" or "the value of self.gain".
 
-    `reset`: whether to call a copy's reset() first. By default that is done for an object, which may have been used.
+    The parts are its module, the user's modules that this imports, and the values that a new instance holds after its
+    reset(), which a caller may have chosen. Comments, docstrings and layout do not count.
+
+    Raises:
+        ConfigError: The controller cannot be found or made.
     """
-    pattern = find_controller(SETTING, name)
-    if reset is None:
-        reset = not isinstance(pattern, type)
+    code = find_controller(BASE_SETTING, name)
     restore = save_globals()
     try:
         seed_globals(0)
-        controller = instantiate(SETTING, name, pattern)
-        if reset and callable(clear := getattr(controller, "reset", None)):
-            # The first episode reports an error of reset().
-            with contextlib.suppress(Exception):
-                clear()
-        return _Parts(controller).digests
+        controller = UserController(BASE_SETTING, name, code)
+        # The first episode reports an error of reset().
+        with contextlib.suppress(Exception):
+            controller.begin_episode()
     finally:
         restore()
+    named_module = sys.modules.get(name.partition(":")[0]) if controller.package else None
+    # The original leads to the source, and the instance has no state left from the caller's own use.
+    parts = itertools.chain(
+        _sources([named_module, code], controller.package, set()), _gains("self", controller.instance, DEEPEST_GAIN)
+    )
+    return {
+        part: hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+        for part, text in itertools.islice(parts, MOST_PARTS)
+    }
 
 
-def edited_parts(stored: dict[str, str], name: str) -> list[str]:
-    """Name the parts of a controller that differ from the `stored` digests, both before and after its reset()."""
-    if not stored:
-        return []
-    edited = _differing(stored, digests_of(name, reset=False))
-    after_reset = _differing(stored, digests_of(name, reset=True)) if edited else []
-    return [part for part in edited if part in after_reset]
+def edited_parts(stored: Mapping[str, str], name: str) -> list[str]:
+    """Name the parts of the base controller `name` that differ from the `stored` digests.
 
-
-def _differing(stored: dict[str, str], now: dict[str, str]) -> list[str]:
-    # An object's attributes are compared one by one, since a call may add some.
-    has_attributes = any(part.startswith("self.") for part in now)
-    compared = {part: digest for part, digest in now.items() if part != WHOLE or not has_attributes}
-    # Code that was given to `python -c` has no source, so a missing part is no sign of an edit.
-    return [part for part, digest in compared.items() if stored.get(part, digest) != digest]
-
-
-def check_unedited(run: Path, name: str) -> dict[str, str]:
-    """Return the digests of the base controller, if it is the one that the run has trained with.
-
-    Raises ConfigError if it is not or cannot be made, and UsageError if the run's record cannot be read.
+    A part that only one side has is no sign of an edit: code may lack its source, or move from a script into a module.
     """
-    if edited := edited_parts(read_digests(run), name):
-        parts = ", ".join(edited[:MOST_NAMED]) + (", ..." if len(edited) > MOST_NAMED else "")
-        raise ConfigError.because(
-            SETTING,
-            f"{name} has changed since the run last trained ({parts}), but the policy has learned to correct the old "
-            f"one; restore it, or train a new run; if it acts exactly as before, delete {run / CONTROLLER_FILE}",
-        )
-    return digests_of(name)
+    digests = digest_controller(name) if stored else {}
+    return [part for part, digest in digests.items() if stored.get(part, digest) != digest]
 
 
-class _Parts:
-    """Walks from a controller to all that it uses. Names lack the module, as a script's code may move into one."""
-
-    def __init__(self, controller: Controller) -> None:
-        self._texts: dict[str, set[str]] = {}
-        self._seen: set[int] = set()
-        self._values_left = MOST_VALUES
-        self._module = getattr(getattr(controller, "func", controller), "__module__", None)
-        self._add(WHOLE, controller)
-        if not inspect.isroutine(controller):
-            for name, value in _attributes(controller).items():
-                self._add(f"self.{name}", value)
-
-    @property
-    def digests(self) -> dict[str, str]:
-        texts = {name: "\n".join(sorted(own)).encode(errors="replace") for name, own in self._texts.items()}
-        return {name: hashlib.blake2b(text, digest_size=8).hexdigest() for name, text in reversed(texts.items())}
-
-    def _add(self, name: str, value: Any) -> None:
-        # What begins empty is a log or a cache, and fills without an edit.
-        if isinstance(value, list | dict | set) and not value:
-            return
-        text = self._describe(value, 0)
-        self._texts.setdefault(name, set()).add(text)
-
-    def _describe(self, value: Any, depth: int) -> str:
-        self._values_left -= 1
-        if depth > DEEPEST or self._values_left < 0 or isinstance(value, ModuleType | logging.Logger):
-            return ""
-        if isinstance(value, float):
-            return f"{value:.{DIGITS}g}"
-        if value is None or isinstance(value, int | complex | str | bytes):
-            return repr(value)
-        if isinstance(value, FunctionType | type):
-            self._visit(value)
-            return "code"
-        if (numbers := _numbers(value)) is not None:
-            return numbers
-        return f"({', '.join(self._describe_members(value, depth + 1))})"
-
-    def _describe_members(self, value: Any, depth: int) -> list[str]:
-        if isinstance(value, MethodType):
-            value = [value.__func__, value.__self__]
-        elif isinstance(value, functools.partial):
-            value = [value.func, value.args, value.keywords]
-        if isinstance(value, list | tuple):
-            return [self._describe(one, depth) for one in value]
-        if isinstance(value, set | frozenset):
-            return sorted(self._describe(one, depth) for one in value)
-        if not isinstance(value, dict):
-            self._visit(type(value))
-            # A library's object may hold a clock or a handle. Only a network's tensors are known to be gains.
-            if not self._is_own(type(value)) and not hasattr(value, "state_dict"):
-                return [self._describe(one, depth) for name, one in _attributes(value).items() if name[:1] != "_"]
-            value = _attributes(value)
-        return sorted(f"{self._describe(key, depth)}: {self._describe(one, depth)}" for key, one in value.items())
-
-    def _is_own(self, code: Any) -> bool:
-        module = code.__name__ if isinstance(code, ModuleType) else code.__module__
-        file = getattr(sys.modules.get(module), "__file__", None)
-        return module in (self._module, "__main__") or (file is not None and not file.startswith(INSTALLED))
-
-    def _visit(self, code: FunctionType | type) -> None:
-        if id(code) in self._seen or not self._is_own(code):
-            return
-        self._seen.add(id(code))
-        if isinstance(code, FunctionType):
-            self._visit_function(code)
-            return
-        for base in code.__bases__:
-            self._visit(base)
-        for name, member in list(vars(code).items()):
-            # Static methods, class methods and properties hold their function.
-            value = getattr(member, "__func__", getattr(member, "fget", member))
-            if isinstance(value, FunctionType) or not name.startswith(("__", "_abc_")):
-                self._add(f"{code.__name__}.{name}", value)
-
-    def _visit_function(self, function: FunctionType) -> None:
-        if (source := _source(function)) is not None:
-            self._texts.setdefault(f"{function.__name__}()", set()).add(source)
-        self._add(f"the defaults of {function.__name__}()", [function.__defaults__, function.__kwdefaults__])
-        names = sorted(set(_names(function.__code__)))
-        used = {name: function.__globals__[name] for name in names if name in function.__globals__}
-        # What the function assigns is its state, and changes without an edit.
-        state = {one.argval for one in dis.get_instructions(function) if one.opname in ("STORE_GLOBAL", "STORE_DEREF")}
-        for name, value in (used | _closure_variables(function)).items():
-            if name in state:
-                continue
-            if isinstance(value, ModuleType) and self._is_own(value):
-                for attribute in filter(vars(value).__contains__, names):
-                    self._add(f"{name}.{attribute}", vars(value)[attribute])
-            elif not name.startswith("__"):
-                self._add(name, value)
+def _sources(values: list[Any], package: str, visited: set[int]) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of the user's code that these modules, functions, classes or objects lead to."""
+    for value in values:
+        if value is None or id(value) in visited:
+            continue
+        visited.add(id(value))
+        if isinstance(value, ModuleType):
+            if value.__name__ != "__main__" and is_users_module(vars(value), package) and (tree := _parse(value)):
+                yield f"{value.__name__.replace('.', '/')}.py", ast.unparse(tree)
+                yield from _sources([sys.modules.get(name) for name in _imports(tree, value)], package, visited)
+        elif not isinstance(value, FunctionType | type):
+            # A partial or a bound method holds its function.
+            held = [getattr(value, name, None) for name in ("func", "__func__", "__self__")]
+            yield from _sources([type(value), *held], package, visited)
+        elif value.__module__ != "__main__":
+            yield from _sources([sys.modules.get(value.__module__)], package, visited)
+        elif tree := _parse(value):
+            # A script also holds what may change, such as the budget. Only what the controller names counts.
+            yield f"the code of {value.__qualname__}", ast.unparse(tree)
+            variables = _read_variables(tree, vars(sys.modules["__main__"]))
+            yield from (gain for item in variables.items() for gain in _gains(*item, DEEPEST_GAIN))
+            yield from _sources(list(variables.values()), package, visited)
 
 
-def _closure_variables(function: FunctionType) -> dict[str, Any]:
-    variables = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        # A cell is empty until its variable is assigned.
-        with contextlib.suppress(ValueError):
-            variables[name] = cell.cell_contents
-    return variables
-
-
-def _attributes(value: Any) -> Mapping[str, Any]:
-    slots = [name for name in getattr(type(value), "__slots__", ()) if hasattr(value, name)]
-    return {name: getattr(value, name) for name in slots} | dict(getattr(value, "__dict__", {}))
-
-
-def _numbers(value: Any) -> str | None:
-    """The digest of an array or a tensor, rounded to float32; None for anything else."""
-    if isinstance(value, torch.Tensor):
+def _gains(label: str, value: Any, depth: int) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each number, array or string that `value` is or holds."""
+    if hasattr(type(value), "detach") and hasattr(type(value), "numpy"):
         value = value.detach().cpu().float().numpy()
-    if not isinstance(value, np.ndarray | np.generic) or value.dtype.kind not in "biuf":
+    # Another machine may round a derived gain differently.
+    if isinstance(value, float):
+        yield f"the value of {label}", f"{value:.10g}"
+    elif isinstance(value, int | str):
+        yield f"the value of {label}", repr(value)
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
+        with np.errstate(over="ignore"):
+            text = value.astype(np.float32).tobytes().hex()
+        yield f"the value of {label}", text
+    elif depth and not isinstance(value, ModuleType | type):
+        for name, held in _held_values(value).items():
+            yield from _gains(f"{label}.{name}", held, depth - 1)
+
+
+def _held_values(value: Any) -> Mapping[Any, Any]:
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, functools.partial):
+        return {**_held_values(value.func), **dict(enumerate(value.args)), **value.keywords}
+    if isinstance(value, MethodType):
+        return _held_values(value.__self__)
+    if isinstance(value, FunctionType):
+        with contextlib.suppress(ValueError):
+            cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+            return _read_variables(_parse(value), {name: cell.cell_contents for name, cell in cells})
+    slots = [name for name in getattr(type(value), "__slots__", ()) if hasattr(value, name)]
+    attributes = {name: getattr(value, name) for name in slots} | dict(getattr(value, "__dict__", {}))
+    # A library's object may hide a clock or a handle. Only a network's tensors are known to be gains.
+    is_library = not is_users_module(getattr(sys.modules.get(type(value).__module__), "__dict__", {}), "")
+    if is_library and not hasattr(value, "state_dict"):
+        return {name: held for name, held in attributes.items() if not name.startswith("_")}
+    return attributes
+
+
+def _read_variables(tree: ast.AST | None, variables: Mapping[str, Any]) -> dict[str, Any]:
+    """Select the variables that the code names but does not assign. What it assigns is state, and needs no edit."""
+    nodes = list(ast.walk(tree)) if tree else []
+    assigned = {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
+    names = {node.id for node in nodes if isinstance(node, ast.Name)} - assigned
+    return {name: variables[name] for name in sorted(names) if name in variables}
+
+
+def _imports(tree: ast.AST, module: ModuleType) -> Iterator[str]:
+    """Yield the names of the modules that the source may import."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            parents = str(module.__package__).rsplit(".", node.level - 1)[:1] if node.level else []
+            source = ".".join(filter(None, [*parents, node.module]))
+            yield from (source, *(f"{source}.{alias.name}" for alias in node.names))
+
+
+def _parse(code: ModuleType | FunctionType | type) -> ast.AST | None:
+    """Parse its source, and drop the docstrings. Return None if it has no source. Bytecode would vary with Python."""
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(code)))
+    except (OSError, TypeError, SyntaxError):
         return None
-    with np.errstate(over="ignore"):
-        return hashlib.blake2b(value.astype(np.float32).tobytes(), digest_size=8).hexdigest()
-
-
-def _names(code: CodeType) -> Iterator[str]:
-    """The names of globals and attributes in the code, and in the functions within it."""
-    yield from code.co_names
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _names(inner)
-
-
-def _source(function: FunctionType) -> str | None:
-    """Its source in a standard form, without docstrings; None if there is none. Bytecode would vary with Python."""
-    with contextlib.suppress(OSError, TypeError, SyntaxError):
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function.__code__)))
-        if function.__name__ == "<lambda>":
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Lambda) and code.__name__ == "<lambda>":
             # Its lines hold a whole statement.
-            return " ".join(ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Lambda))
-        for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef) and ast.get_docstring(node) is not None:
-                del node.body[0]
-        return ast.unparse(tree)
-    return None
+            return node
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return tree
+
+
+def check_unedited(run: Any, name: str) -> dict[str, str]:
+    """Call `evaluation.policy.check_unedited`, until its callers import that."""
+    from gala_mpi.evaluation import policy
+
+    return policy.check_unedited(run, name)

@@ -1,9 +1,8 @@
-"""A user's controller, such as a PID: code that maps observations to actions, in the environment's own terms. Local.
+"""A user's controller, such as a PID: code that maps observations to actions, in the environment's own terms.
 
 A controller is a function `observation -> action`, a class that is instantiated without arguments, or a callable
-object. Each row (a simulator, or one of its agents) has an instance of its own, with its own copy of the globals, class
-attributes and closures that it uses. At the start of each episode its `reset()` is called if it has one; otherwise it
-is made anew.
+object. Each row (a simulator, or one of its agents) has an instance of its own, with its own globals, class attributes
+and closures. At the start of each episode its `reset()` is called if it has one; otherwise it is loaded anew.
 
 State in compiled code cannot be copied. If a controller may have any, one more instance, the twin, gets the first
 observations of row 0 too. Unless the two answer alike, the controller is refused.
@@ -13,74 +12,58 @@ from __future__ import annotations
 
 import contextlib
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 from gymnasium import spaces
 
-from gala_mpi.control.isolation import Original
+from gala_mpi.control.isolation import Isolation
 from gala_mpi.envs.seeding import save_globals
 from gala_mpi.envs.spaces import KINDS, Actions, Array, Observations
+from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
 
-Controller = Callable[..., Any]
-ALL = slice(None)
+ControllerCode = Callable[..., Any]
+BASE_SETTING = "base_controller"
+ALL_ROWS = slice(None)
+# Episodes share a seed in blocks of this size. Noise is drawn for a whole block, so fewer episodes are the same ones.
+BLOCK_SIZE = 8
 # Enough for a controller to leave a saturated start, or a start at its set point.
 TWIN_CALLS = 100
 
 
-def find_controller(setting: str, name: str) -> Controller:
-    """The function, class or callable object that `name` (module:name) stands for. Raises ConfigError."""
+class BatchController(ABC):
+    """Chooses the actions of all rows of some simulators, in the environment's units: a baseline, or a policy."""
+
+    def begin(self, seed: int, rows: range) -> None:  # noqa: B027
+        """Start an episode in each row. `rows` are their places in a block of episodes, which shares this `seed`."""
+
+    @abstractmethod
+    def act(self, observations: Array, where: Bools) -> Array:
+        """Choose actions (N, ...) for observations (N, ...). Only those that are True in `where` (N,) are applied."""
+
+    def forget(self, rows: Bools) -> None:  # noqa: B027
+        """Note that a new episode begins in these rows (N,)."""
+
+
+def find_controller(setting: str, name: str) -> ControllerCode:
+    """Find the function, class or callable object that `name` (module:name) stands for. Raises ConfigError."""
     if (given := provided(name)) is not None:
         return given
     module, _, attribute = name.partition(":")
     if not attribute:
         raise ConfigError(setting, name, "module:function, such as my_pid:control for ./my_pid.py")
-    found: Controller | None = getattr(import_named(setting, name, module), attribute, None)
-    if not callable(found):
+    code: ControllerCode | None = getattr(import_named(setting, name, module), attribute, None)
+    if not callable(code):
         raise ConfigError(setting, name, f"a function, class or callable object in {module}")
-    return found
+    return code
 
 
-def instantiate(setting: str, name: str, pattern: Controller) -> Controller:
-    """A new instance of what `find_controller` gave. Raises ConfigError."""
-    return _new_instance(setting, name, _original(name, pattern))
-
-
-def _original(name: str, pattern: Controller) -> Original:
-    # The name of a callable from Python may be that of a library's class, such as functools:partial.
-    return Original(pattern, "" if provided(name) else name.partition(":")[0].partition(".")[0])
-
-
-def _new_instance(setting: str, name: str, original: Original) -> Controller:
-    with _running(setting, name, "cannot be copied; give its class"):
-        made: Controller = original.copy()
-    if isinstance(made, type):
-        with _running(setting, name, "cannot be made without arguments"):
-            made = made()
-    if not callable(made):
-        raise ConfigError.because(setting, f"{name} cannot be called; add __call__(self, observation)")
-    return made
-
-
-@contextlib.contextmanager
-def _running(setting: str, name: str, fault: str) -> Iterator[None]:
-    """Around the controller's own code."""
-    try:
-        with user_code(lambda: f"the controller {name}"):
-            yield
-    except Exception as error:
-        cause = error.__cause__ if isinstance(error, EndedProgramError) and error.__cause__ else error
-        if isinstance(cause, KeyboardInterrupt):
-            raise
-        raise ConfigError.because(setting, f"{name} {fault} ({summary(cause)})") from cause
-
-
-def observation_of(observations: Observations, row: Array) -> Any:
-    """A copy of the observation that became `row`, without its mask. Parts of a Dict or Tuple have passed float32."""
+def decode_observation(observations: Observations, row: Array) -> Any:
+    """Copy the observation that became `row`, without its mask. Parts of a Dict or Tuple have passed float32."""
     own = observations.unmasked
     values = row.ravel()[: math.prod(own.shape)].copy()
     if own.plain:
@@ -89,7 +72,7 @@ def observation_of(observations: Observations, row: Array) -> Any:
 
 
 def action_bounds(actions: Actions) -> tuple[Array, Array]:
-    """The lowest and the highest action, each in the shape of the space."""
+    """Return the lowest and the highest action, each in the shape of the space."""
     space = actions.space
     if isinstance(space, spaces.Box):
         return space.low, space.high
@@ -98,11 +81,12 @@ def action_bounds(actions: Actions) -> tuple[Array, Array]:
 
 
 def as_action(actions: Actions, given: object) -> Array:
-    """`given`, which may be flat, in the shape and type of the space. Real numbers are clipped to their bounds.
+    """Convert `given`, which may be flat, to the shape and type of the space. Real numbers are clipped to the bounds.
 
     Raises ValueError, whose text says what was expected, if it is no action.
     """
-    shape, values = actions.space.shape or (), None
+    shape = actions.space.shape or ()
+    values = None
     with contextlib.suppress(TypeError, ValueError, RuntimeError):
         values = np.asarray(given)
     if values is None or values.dtype.kind not in KINDS:
@@ -122,11 +106,92 @@ def as_action(actions: Actions, given: object) -> Array:
     return action
 
 
-class Controllers:
-    """`count` instances of the controller `name`, one for each row. Errors name `setting`, which gave the name.
+class UserController:
+    """One isolated instance of a user's controller. Whatever goes wrong in it becomes a ConfigError.
 
-    Disjoint slices of rows may be used from different threads. Raises ConfigError if there is no such controller, or
-    if it cannot be instantiated or copied. `found` is what `find_controller` gave, if the name may no longer hold.
+    Args:
+        setting: The setting that has named it, for errors.
+        name: Its name, as module:name.
+        code: What `find_controller` gave for that name.
+
+    Attributes:
+        package: The package that its name gives, which counts as the user's even if it is installed.
+        isolation: Its own copy of the user's modules.
+        instance: The function or callable object.
+    """
+
+    def __init__(self, setting: str, name: str, code: ControllerCode) -> None:
+        self._setting = setting
+        self._name = name
+        self._code = code
+        # The name of a callable from Python may be that of a library's class, such as functools:partial.
+        self.package = "" if provided(name) else name.partition(":")[0].partition(".")[0]
+        self._load()
+
+    def begin_episode(self) -> None:
+        """Call its reset(), or else load it anew if it has been used."""
+        if callable(reset := getattr(self.instance, "reset", None)):
+            with self._running("failed in reset()"):
+                reset()
+        elif self._is_used:
+            self._load()
+        self._is_used = True
+
+    def act(self, observation: Any, actions: Actions) -> Array:
+        """Ask it for an action of this space."""
+        with self._running("failed"):
+            answer = self.instance(observation)
+        try:
+            return as_action(actions, answer)
+        except ValueError as error:
+            text = " ".join(repr(answer).split())
+            raise ConfigError.because(self._setting, f"{self._name} returned {text:.80}; expected {error}") from None
+
+    def _load(self) -> None:
+        self._is_used = False
+        self.isolation = Isolation(self.package)
+        with self._running("cannot be copied; give its class"):
+            self.instance: ControllerCode = self.isolation.load(self._code)
+        if isinstance(self.instance, type):
+            with self._running("cannot be made without arguments"):
+                self.instance = self.instance()
+        if not callable(self.instance):
+            raise ConfigError.because(self._setting, f"{self._name} cannot be called; add __call__(self, observation)")
+
+    @contextlib.contextmanager
+    def _running(self, failure: str) -> Iterator[None]:
+        try:
+            with user_code(lambda: f"the controller {self._name}"):
+                yield
+        except Exception as error:
+            cause = error.__cause__ if isinstance(error, EndedProgramError) and error.__cause__ else error
+            if isinstance(cause, KeyboardInterrupt):
+                raise
+            raise ConfigError.because(self._setting, f"{self._name} {failure} ({summary(cause)})") from cause
+
+
+class _Call(NamedTuple):
+    """A call of row 0, which the twin may have to repeat."""
+
+    observation: Array
+    begins_episode: bool
+    restore_generators: Callable[[], None]
+    action: Array
+
+
+class Controllers(BatchController):
+    """An instance of a user's controller for each row. Disjoint slices of rows may be used from different threads.
+
+    Args:
+        setting: The setting that has named it, for errors.
+        name: Its name, as module:name.
+        observations: The environment's observations.
+        actions: The environment's actions.
+        count: The number of rows.
+        code: What `find_controller` gave, if the name may no longer hold.
+
+    Raises:
+        ConfigError: There is no such controller, or it cannot be instantiated or copied.
     """
 
     def __init__(
@@ -135,77 +200,78 @@ class Controllers:
         name: str,
         observations: Observations,
         actions: Actions,
+        *,
         count: int,
-        found: Controller | None = None,
+        code: ControllerCode | None = None,
     ) -> None:
-        self.name, self._setting, self._observations, self._actions = name, setting, observations, actions
-        self._original = _original(name, find_controller(setting, name) if found is None else found)
-        self._rows = range(count)
-        self._instances = [self._make() for _ in range(count)]
-        # A lone row may keep its state anywhere, if its `reset` clears it. A twin would disturb that state.
-        is_alone = count == 1 and hasattr(self._instances[0], "reset")
-        self._twin_calls_left = TWIN_CALLS if self._original.may_share_state and not is_alone else 0
-        # The twin follows the rows. Only the thread of row 0 touches it.
-        self._twin = count
-        if self._twin_calls_left:
-            self._instances.append(self._make())
+        self._setting = setting
+        self._name = name
+        self._observations = observations
+        self._actions = actions
+        self._code = find_controller(setting, name) if code is None else code
+        self._instances = [UserController(setting, name, self._code) for _ in range(count)]
         self._begins = np.ones(count, np.bool_)
-        self._used = np.zeros(len(self._instances), np.bool_)
-        self._idle = np.clip(0, *action_bounds(actions))
+        self._nearest_zero = np.clip(0, *action_bounds(actions))
+        # A lone row may keep its state anywhere, if its `reset` clears it. A twin would disturb that state.
+        is_alone = count == 1 and hasattr(self._instances[0].instance, "reset")
+        # Only the thread of row 0 touches these three.
+        self._twin_calls_left = 0 if is_alone else TWIN_CALLS
+        self._twin: UserController | None = None
+        self._unchecked: list[_Call] = []
 
-    def act(self, observations: Array, rows: slice = ALL, where: npt.NDArray[np.bool_] | None = None) -> Array:
-        """The actions (n, ...) of these `rows` for their raw `observations` (n, ...), as the environment takes them.
+    def begin(self, seed: int, rows: range) -> None:
+        """Start an episode in each row."""
+        self._begins[:] = True
+
+    def act(self, observations: Array, where: Bools | None = None, rows: slice = ALL_ROWS) -> Array:
+        """Ask these `rows` for their actions (n, ...), given their raw `observations` (n, ...).
 
         Real numbers are clipped to their bounds. A row that is False in `where` (n,) is not asked, and gets the action
         nearest to zero. Raises ConfigError if the controller raises, gives no action of the space, or shares state.
         """
         space = self._actions.space
-        found = np.full((len(observations), *(space.shape or ())), self._idle, space.dtype)
-        for place, (row, shown) in enumerate(zip(self._rows[rows], observations, strict=True)):
+        actions = np.full((len(observations), *(space.shape or ())), self._nearest_zero, space.dtype)
+        for place, (row, observation) in enumerate(zip(range(len(self._begins))[rows], observations, strict=True)):
             if where is None or where[place]:
-                found[place] = self._action(row, shown)
-        return found
+                actions[place] = self._act_in_row(row, observation)
+        return actions
 
-    def forget(self, mask: npt.NDArray[np.bool_], rows: slice = ALL) -> None:
-        """Note that an episode begins in those of the `rows` that are True in `mask` (n,)."""
-        self._begins[rows] |= mask
+    def forget(self, rows: Bools, within: slice = ALL_ROWS) -> None:
+        """Note that an episode begins in the `rows` (n,) that are True, of those `within` a slice."""
+        self._begins[within] |= rows
 
-    def _action(self, row: int, shown: Array) -> Array:
+    def _act_in_row(self, row: int, observation: Array) -> Array:
+        controller = self._instances[row]
         begins = bool(self._begins[row])
         self._begins[row] = False
         if row > 0 or not self._twin_calls_left:
-            return self._ask(row, shown, begins)
+            return self._ask(controller, observation, begins)
+        restore_generators = save_globals()
+        action = self._ask(controller, observation, begins)
+        self._unchecked.append(_Call(observation.copy(), begins, restore_generators, action))
+        if self._twin_calls_left in (TWIN_CALLS, 1):
+            controller.isolation.inspect(controller.instance)
+        if self._twin or controller.isolation.may_share_state:
+            self._check_with_twin()
         self._twin_calls_left -= 1
-        # Both get the same random numbers, and the twin uses none up.
-        restore = save_globals()
-        expected = self._ask(self._twin, shown, begins)
-        restore()
-        action = self._ask(row, shown, begins)
-        if not np.allclose(action, expected, rtol=1e-6, atol=0):
-            cause = "two instances answer the same observations differently, as with state in a compiled library"
-            remedy = "keep the state in Python, or clear it in a reset() method and give --simulators 1"
-            raise ConfigError.because(self._setting, f"{self.name}: {cause}; {remedy}")
+        if not self._twin_calls_left:
+            self._unchecked.clear()
         return action
 
-    def _ask(self, row: int, seen: Array, begins: bool) -> Array:
-        if begins:
-            self._begin(row)
-        observation = observation_of(self._observations, seen)
-        with _running(self._setting, self.name, "failed"):
-            given = self._instances[row](observation)
-        try:
-            return as_action(self._actions, given)
-        except ValueError as error:
-            shown = " ".join(repr(given).split())
-            raise ConfigError.because(self._setting, f"{self.name} returned {shown:.80}; expected {error}") from None
+    def _check_with_twin(self) -> None:
+        """Have the twin repeat the calls so far. It gets the same random numbers, and uses none up."""
+        restore_generators = save_globals()
+        self._twin = self._twin or UserController(self._setting, self._name, self._code)
+        for call in self._unchecked:
+            call.restore_generators()
+            if not np.allclose(self._ask(self._twin, call.observation, call.begins_episode), call.action, 1e-6, 0):
+                cause = "two instances answer the same observations differently, as with state in a compiled library"
+                hint = "keep the state in Python, or clear it in a reset() method and give --simulators 1"
+                raise ConfigError.because(self._setting, f"{self._name}: {cause}; {hint}")
+        self._unchecked.clear()
+        restore_generators()
 
-    def _begin(self, row: int) -> None:
-        if callable(reset := getattr(self._instances[row], "reset", None)):
-            with _running(self._setting, self.name, "failed in reset()"):
-                reset()
-        elif self._used[row]:
-            self._instances[row] = self._make()
-        self._used[row] = True
-
-    def _make(self) -> Controller:
-        return _new_instance(self._setting, self.name, self._original)
+    def _ask(self, controller: UserController, row: Array, begins_episode: bool) -> Array:
+        if begins_episode:
+            controller.begin_episode()
+        return controller.act(decode_observation(self._observations, row), self._actions)

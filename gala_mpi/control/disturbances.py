@@ -1,4 +1,4 @@
-"""Sensor noise, late actions and other gains: what `eval --stress` tests, and `train --disturb` draws. Local."""
+"""Sensor noise, late actions and other gains: what `eval --stress` tests, and `train --disturb` draws."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ DISTURBANCES = (
 )
 
 
-def obstacle(disturbance: Disturbance, observations: Observations, actions: Actions) -> str:
-    """Why a disturbance has no meaning for these spaces; empty if it has one."""
+def unsupported_reason(disturbance: Disturbance, observations: Observations, actions: Actions) -> str:
+    """Say why a disturbance has no meaning for these spaces. The text is empty if it has one."""
     if disturbance.noise and observations.dtype.kind != "f":
         return "the observations are whole numbers"
     if disturbance.gain != 1 and actions.choices:
@@ -85,7 +85,7 @@ class Spread:
             self._merge(other._count, other._mean, other._squares, other._is_real)
 
     def _merge(self, count: int, mean: Array, squares: Array, is_real: Array) -> None:
-        """By the pairwise formula of Chan, Golub and LeVeque (1979)."""
+        """Merge by the pairwise formula of Chan, Golub and LeVeque (1979)."""
         share = count / (self._count + count)
         distance = mean - self._mean
         self._squares += squares + distance**2 * self._count * share
@@ -94,21 +94,20 @@ class Spread:
         self._is_real |= is_real
 
     def deviations(self) -> Array:
-        """The standard deviations (size,). They are 0 for whole numbers, such as choices, masks and counters."""
+        """Return the standard deviations (size,). They are 0 for whole numbers, such as choices, masks and counters."""
         return np.where(self._is_real, np.sqrt(self._squares / max(self._count, 1)), 0.0)
 
 
 def with_noise(observations: Array, noise: Array, bounds: Array) -> Array:
-    """Rows (n, ...) plus `noise` (n, size). It takes no value out of its `bounds` (2, size), or further out."""
+    """Add `noise` (n, size) to rows (n, ...). It takes no value out of its `bounds` (2, size), or further out."""
     values = observations.reshape(len(observations), -1)
     low, high = bounds
     noisy = np.clip(values + noise, np.minimum(low, values), np.maximum(high, values))
-    shown: Array = noisy.astype(observations.dtype).reshape(observations.shape)
-    return shown
+    return np.asarray(noisy, observations.dtype).reshape(observations.shape)
 
 
 def rest_of(actions: Actions) -> Array:
-    """The continuous action, of its space's shape, that no gain changes: 0, or the middle of a range without 0."""
+    """Return the continuous action that no gain changes: 0, or the middle of a range without 0."""
     box = actions.space
     assert isinstance(box, spaces.Box)
     bounded = has_bounds(box)
@@ -118,11 +117,11 @@ def rest_of(actions: Actions) -> Array:
 
 
 class Actuators:
-    """What becomes of the actions of so many rows, whose actuators may be up to `longest_delay` periods late.
+    """What becomes of the actions of `count` rows, whose actuators may be up to `longest_delay` periods late.
 
     Attributes:
-        delays: Those of the rows (n,). The caller sets them between episodes.
-        gains: Likewise. Discrete actions have none.
+        delays: The rows' delays (n,). The caller sets them and the gains between episodes.
+        gains: The rows' gains (n,). Discrete actions have none.
     """
 
     def __init__(self, actions: Actions, count: int, longest_delay: int) -> None:
@@ -134,14 +133,14 @@ class Actuators:
         self._asked = np.zeros((longest_delay + 1, count, *(space.shape or ())), space.dtype)
         self._is_new = np.ones(count, np.bool_)
         if isinstance(space, spaces.Box):
-            self._rest = rest_of(actions)
+            self._neutral = rest_of(actions)
 
     def forget(self, rows: Bools) -> None:
         """Note that a new episode begins in these rows (n,): no earlier action arrives in it."""
         self._is_new |= rows
 
     def arriving(self, actions: Array, where: Bools | None = None) -> Array:
-        """The actions (n, ...) that reach the plant when these are asked for. Only the rows `where` (n,) act."""
+        """Return the actions (n, ...) that reach the plant when these are asked for. Only the rows `where` (n,) act."""
         self._asked[1:] = self._asked[:-1]
         self._asked[0] = actions
         self._asked[:, self._is_new] = actions[self._is_new]
@@ -150,9 +149,9 @@ class Actuators:
         return late if (self.gains == 1).all() else self._amplified(late)
 
     def _amplified(self, actions: Array) -> Array:
-        """An actuator's bounds still hold."""
+        """Apply the gains, within the actuators' bounds."""
         box = self._space
         assert isinstance(box, spaces.Box)
         gains = self.gains.reshape(-1, *(1 for _ in box.shape))
-        amplified: Array = np.clip(self._rest + gains * (actions - self._rest), box.low, box.high)
+        amplified: Array = np.clip(self._neutral + gains * (actions - self._neutral), box.low, box.high)
         return amplified.astype(box.dtype)

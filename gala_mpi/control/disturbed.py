@@ -1,4 +1,4 @@
-"""--disturb: each episode of training draws sensor noise, a delay and a gain (domain randomisation). Local.
+"""--disturb: each episode of training draws sensor noise, a delay and a gain (domain randomisation).
 
 To the learner, the disturbances are a part of the environment. Its transitions, its history and a base controller have
 the noisy observations and the actions that were asked for, as a deployed controller would. The draws reach up to the
@@ -22,7 +22,7 @@ from gala_mpi.control.disturbances import (
     Actuators,
     Disturbance,
     Spread,
-    obstacle,
+    unsupported_reason,
     with_noise,
 )
 from gala_mpi.envs.environments import Simulators, Step
@@ -30,7 +30,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import TrainConfig
 
-# The noise is scaled by so many recent episodes. Those of a poor early policy vary far more than later ones.
+# The noise is scaled by this number of recent episodes. Those of a poor early policy vary far more than later ones.
 RECENT_EPISODES = 10
 DRAWN = {
     NOISY: f"sensor noise of up to {100 * NOISY.noise:g} %",
@@ -48,7 +48,7 @@ class Strengths(NamedTuple):
 
 
 def draw_strengths(generator: np.random.Generator, count: int, possible: Container[Disturbance] = DRAWN) -> Strengths:
-    """Draw for so many episodes, real or imagined. There is a delay and a gain only if they are `possible`."""
+    """Draw for `count` episodes, real or imagined. There is a delay and a gain only if they are `possible`."""
     noise = generator.uniform(0, NOISY.noise, count)
     delays = np.zeros(count, np.int64)
     gains = np.ones(count)
@@ -61,16 +61,18 @@ def draw_strengths(generator: np.random.Generator, count: int, possible: Contain
 
 def check_disturbable(simulators: Simulators) -> None:
     """Raise ConfigError if --disturb can do nothing to these simulators."""
-    obstacles = [obstacle(one, simulators.observations, simulators.actions) for one in DRAWN]
-    if all(obstacles):
-        raise ConfigError.because("disturb", f"nothing can be disturbed: {'; '.join(obstacles)}; leave it out")
+    reasons = [unsupported_reason(one, simulators.observations, simulators.actions) for one in DRAWN]
+    if all(reasons):
+        raise ConfigError.because("disturb", f"nothing can be disturbed: {'; '.join(reasons)}; leave it out")
 
 
 def disturbance_lines(config: TrainConfig, simulators: Simulators) -> list[str]:
-    """What the start of a run says of its disturbances."""
+    """Describe the disturbances of training, for the start of a run."""
     if not config.environment.disturb:
         return []
-    drawn = [text for one, text in DRAWN.items() if not obstacle(one, simulators.observations, simulators.actions)]
+    drawn = [
+        text for one, text in DRAWN.items() if not unsupported_reason(one, simulators.observations, simulators.actions)
+    ]
     if config.imagines_disturbances:
         return [f"disturbances: each imagined rollout draws {', '.join(drawn)}; real episodes have none"]
     return [f"disturbances: each episode draws {', '.join(drawn)}; evaluations have none"]
@@ -86,7 +88,9 @@ class GroupDisturbances:
         self._first_row = rows.start
         self._bounds = simulators.observations.bounds
         self._size = math.prod(simulators.observations.shape)
-        self._possible = [one for one in DRAWN if not obstacle(one, simulators.observations, simulators.actions)]
+        self._possible = [
+            one for one in DRAWN if not unsupported_reason(one, simulators.observations, simulators.actions)
+        ]
         self._generator = np.random.default_rng([seed, number, STREAM])
         self._noise = np.zeros((count, 1))
         self.actuators = Actuators(simulators.actions, count, LATE.delay)

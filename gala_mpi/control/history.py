@@ -1,4 +1,4 @@
-"""--history: a policy sees a window of its episode in the place of one observation. Local.
+"""--history: a policy sees a window of its episode in the place of one observation.
 
 A window is one row: the flat observation, its last changes, and the last actions, each newest first. It is float64 if
 float32 would round the observation. Changes are taken in float64 and then rounded to float32, so a small signal
@@ -48,7 +48,7 @@ class HistoryLayout:
 
     @classmethod
     def of(cls, config: EnvironmentConfig, windows: Observations, actions: Actions) -> HistoryLayout:
-        """The layout of the spaces that an algorithm is given. Without a history, a window is just the observation."""
+        """Derive the layout from an algorithm's spaces. Without a history, a window is just the observation."""
         changes, past_actions = config.history_lengths
         action_size = _size_in_window(actions)
         observed = math.prod(windows.unmasked.shape) - past_actions * action_size
@@ -100,7 +100,7 @@ class HistoryLayout:
         return side_by_side(parts)
 
     def advance(self, windows: Array, actions: Array, next_observations: Array) -> Array:
-        """The windows (n, size) one step later in their episodes."""
+        """Return the windows (n, size) one step later in their episodes."""
         return np.asarray(self.windows(self.states(windows, actions), next_observations))
 
 
@@ -117,14 +117,21 @@ def _size_in_window(actions: Actions) -> int:
 
 
 class History:
-    """Windows of so many `changes` and `past_actions` in an environment of these spaces. Raises ConfigError for images.
+    """Makes the windows of episodes. Raises ConfigError for images.
+
+    Args:
+        changes: How many changes of the observation a window has.
+        past_actions: How many actions it has.
+        observations: The environment's observations.
+        actions: The environment's actions.
+        in_float32: Whether windows are float32 for any observations, as in runs of earlier releases.
 
     Attributes:
         layout: The columns of a window.
         plain: The environment's observations, without action masks.
         observations: What the policy sees: windows, which action masks follow if there are any.
         actions: The environment's actions, with the scaling that they have in a window.
-        dtype: The type of a window. It is float32 for any observations if `in_float32`.
+        dtype: The type of a window.
         state_size: The numbers of a state.
     """
 
@@ -133,8 +140,8 @@ class History:
     ) -> None:
         self.plain = observations.unmasked
         if any(part.sides for part in self.plain.parts):
-            remedy = "give --history 0, and stack frames in a --wrapper or use --core gru"
-            raise ConfigError.because("history", f"it cannot hold images; {remedy}")
+            hint = "give --history 0, and stack frames in a --wrapper or use --core gru"
+            raise ConfigError.because("history", f"it cannot hold images; {hint}")
         self.actions = replace(Actions.of(actions.space, scaled=True), signals=actions.signals)
         self.layout = HistoryLayout(math.prod(self.plain.shape), _size_in_window(actions), changes, past_actions)
         self.dtype = np.dtype(np.float32) if in_float32 else np.result_type(self.plain.dtype, np.float32)
@@ -147,25 +154,25 @@ class History:
 
     @classmethod
     def of(cls, config: EnvironmentConfig, observations: Observations, actions: Actions) -> History | None:
-        """The history that the settings ask for, if any. Raises ConfigError."""
+        """Make the history that the settings ask for, if any. Raises ConfigError."""
         if not any(config.history_lengths):
             return None
         return cls(*config.history_lengths, observations, actions, in_float32=config.float32_history)
 
     def start(self, count: int) -> Array:
-        """The states of so many episodes that begin."""
+        """Return the states of `count` episodes that begin."""
         return np.zeros((count, self.state_size), np.float32)
 
     def shown(self, states: Rows, observations: Rows) -> Rows:
-        """The policy's rows, of the episodes' states and the environment's rows (n, ...). Action masks stay last."""
+        """Make the policy's inputs from the episodes' states and the environment's rows (n, ...). Masks stay last."""
         with np.errstate(over="ignore"):
             rows = flat(observations, math.prod(observations.shape[1:]), self.dtype)
         size = self.layout.observation_size
         return side_by_side([self.layout.windows(states, rows[:, :size]), rows[:, size:]])
 
-    def after(self, shown: Rows, taken: Rows) -> Rows:
-        """The states once the policy has seen `shown`, and the environment has `taken` actions (n, ...)."""
-        return self.layout.states(shown[:, : self.layout.size], self.encode(taken))
+    def after(self, inputs: Rows, applied: Rows) -> Rows:
+        """Return the states once the policy has answered these `inputs` with the actions (n, ...) in `applied`."""
+        return self.layout.states(inputs[:, : self.layout.size], self.encode(applied))
 
     @cached_property
     def action_scaling(self) -> tuple[Array, Array]:
@@ -180,18 +187,20 @@ class History:
         assert isinstance(space, Box)
         return [bound.ravel().astype(np.float64) for bound in (space.low, space.high)]
 
-    def encode(self, taken: Rows) -> Rows:
-        """The environment's actions (n, ...) as they stand in a window: (n, A), float32."""
+    def encode(self, applied: Rows) -> Rows:
+        """Encode actions (n, ...) as they stand in a window: (n, A), float32."""
         space = self.actions.space
         count = self.actions.count
         if isinstance(space, Box):
-            centre, unit = (constant(values, taken) for values in self.action_scaling)
-            return cast((between(flat(taken, count, np.float64), *self._action_bounds) - centre) / unit, np.float32)
+            centre, unit = (constant(values, applied) for values in self.action_scaling)
+            return cast((between(flat(applied, count, np.float64), *self._action_bounds) - centre) / unit, np.float32)
         # For each column of the one-hot code: its action dimension, and the value that it stands for.
         dimensions = np.repeat(np.arange(count), self.actions.choices)
         starts = np.broadcast_to(np.ravel(getattr(space, "start", 0)), count)
         values = starts[dimensions] + np.concatenate([np.arange(choices) for choices in self.actions.choices])
-        return cast(flat(taken, count, np.int64)[:, constant(dimensions, taken)] == constant(values, taken), np.float32)
+        return cast(
+            flat(applied, count, np.int64)[:, constant(dimensions, applied)] == constant(values, applied), np.float32
+        )
 
     def _space(self) -> Box:
         layout = self.layout
@@ -205,7 +214,7 @@ class History:
         return Box(low, high, dtype=self.dtype.type)
 
     def _signals(self) -> tuple[Signal, ...]:
-        """A name for each column, for warnings."""
+        """Name each column, for warnings."""
         layout = self.layout
         observed = [self.plain.signal(column) for column in range(layout.observation_size)]
         acted = [self.actions.signal(index).name for index in range(self.actions.count)]

@@ -1,15 +1,16 @@
-"""Copies of a user's controller that share no state, wherever its Python code keeps that.
+"""Loads a user's controller anew, so that its instances share no state, wherever their Python code keeps it.
 
-`deepcopy` copies an object's attributes, but leaves functions, classes and modules as they are, and with them their
-globals, class attributes and closures. Here the user's own ones are made again too, and are put into `deepcopy`'s memo,
-so that everything in a copy refers to the new ones. Libraries are not copied.
+Each instance gets its own set of the user's modules. They are not imported again: a lambda, a tuned object or a
+notebook has no file to import, and a module's top level may register an environment or design a gain for minutes. A
+new module starts empty instead, and takes a deep copy of each variable of the imported one when its code first reads
+that. Libraries are shared.
 """
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import copy
-import dis
 import gc
 import logging
 import random
@@ -19,25 +20,15 @@ import sysconfig
 from abc import ABCMeta
 from collections.abc import Iterator, Mapping
 from importlib.machinery import EXTENSION_SUFFIXES
-from types import (
-    CellType,
-    CodeType,
-    FrameType,
-    FunctionType,
-    GetSetDescriptorType,
-    MemberDescriptorType,
-    MethodType,
-    ModuleType,
-)
+from types import CellType, FrameType, FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import gymnasium
 import numpy as np
 
-Memo = dict[int, Any]
 LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-# What loads compiled code, whose static variables no copy can reach.
-FOREIGN_FUNCTION_MODULES = frozenset({"ctypes", "_ctypes", "ctypeslib", "cffi", "_cffi_backend"})
+# These load compiled code, whose static variables no copy can reach.
+FOREIGN_FUNCTION_MODULES = frozenset({"ctypes", "_ctypes", "cffi", "_cffi_backend"})
 # A variable that holds one of these is no state of the controller. A copy of the environment would stand still, and
 # copies of a generator would repeat each other.
 SHARED_TYPES = (gymnasium.Env, gymnasium.Space, np.random.Generator, np.random.RandomState, random.Random)
@@ -45,194 +36,224 @@ SHARED_TYPES = (gymnasium.Env, gymnasium.Space, np.random.Generator, np.random.R
 CLASS_BASICS = ("__module__", "__slots__", "__orig_bases__")
 
 
-class Original:
-    """A controller as the user gave it, with all of the user's code that it reaches. It is only read, never called.
+def is_users_module(namespace: Mapping[str, Any], package: str) -> bool:
+    """Return whether these are the globals of the user's code. That of `package` is, even if it is installed."""
+    top_level = str(namespace.get("__name__")).partition(".")[0]
+    if top_level == "gala_mpi":
+        return False
+    if top_level in ("__main__", package):
+        return True
+    if file := namespace.get("__file__"):
+        return not file.startswith(LIBRARY_FOLDERS)
+    # Code that was given to `exec`, or a folder of modules. A built-in module has a spec and no path.
+    return namespace.get("__spec__") is None or "__path__" in namespace
+
+
+class Isolation:
+    """One instance's own copy of the user's code and variables. The originals are only read.
+
+    `deepcopy` leaves functions, classes and modules as they are. So their copies are put into its memo beforehand.
 
     Args:
-        controller: A function, a class or a callable object.
-        package: The name of a package that counts as the user's even if it is installed.
+        package: A package that counts as the user's even if it is installed.
 
     Attributes:
-        controller: As it was given.
-        may_share_state: Whether its copies reach something that is not copied, and that may hold state: compiled code,
-            a module that a function imports, or an object that cannot be copied. It is known after the first `copy`.
+        may_share_state: Whether the instance has so far met compiled code, or a variable that cannot be copied.
     """
 
-    def __init__(self, controller: Any, package: str = "") -> None:
-        self.controller = controller
+    def __init__(self, package: str) -> None:
         self.may_share_state = False
         self._package = package
-        self._seen: dict[int, Any] = {}
-        # The names that the user's functions use, of globals and attributes alike.
-        self._names: set[str] = set()
-        self._namespaces: dict[int, dict[str, Any]] = {}
-        self._modules: list[ModuleType] = []
-        self._functions: list[FunctionType] = []
-        self._classes: list[type] = []
-        self._methods: list[MethodType] = []
-        variables = [controller]
-        while variables:
-            self._explore(variables)
-            used = (space[name] for space in self._namespaces.values() for name in self._names.intersection(space))
-            variables = [value for value in used if id(value) not in self._seen]
-        self.may_share_state |= bool(self._names & FOREIGN_FUNCTION_MODULES)
+        self._memo: dict[int, Any] = {}
+        # The values keep their ids from being used again.
+        self._visited: dict[int, Any] = {}
+        self._modules: dict[int, ModuleType] = {}
+        self._unfilled: list[FunctionType | type] = []
 
-    def __deepcopy__(self, memo: Memo) -> Original:
-        """A controller may hold a loaded policy, which holds its own base controller."""
+    def __deepcopy__(self, memo: object) -> Isolation:
+        """Return this one. A controller may hold a loaded policy, which holds its own base controller."""
         return self
 
-    def copy(self) -> Any:
-        """Make a copy with its own globals, class attributes and closures.
+    def load(self, controller: Any) -> Any:
+        """Copy a function, class or callable object. Raises what `deepcopy` raises if an object cannot be copied."""
+        if isinstance(controller, MethodType):
+            return MethodType(self.copy_variable(controller.__func__), self.load(controller.__self__))
+        self._copy_code_within(controller)
+        return copy.deepcopy(controller, self._memo)
 
-        Raises what `deepcopy` raises if the controller is an object that cannot be copied.
-        """
-        memo: Memo = {}
-        # All code exists before any value is copied, since values refer to code and code to values.
-        modules = {key: _shallow_module(namespace) for key, namespace in self._namespaces.items()}
-        memo.update({id(module): modules[id(vars(module))] for module in self._modules})
-        for function in self._functions:
-            own = modules.get(id(function.__globals__))
-            memo[id(function)] = _shallow_function(function, vars(own) if own else function.__globals__, memo)
-        # Bases come before their subclasses.
-        classes = sorted(self._classes, key=lambda one: len(one.__mro__))
-        for kind in classes:
-            memo[id(kind)] = _empty_class(kind, memo)
-        for kind in classes:
-            for name, member in _members(kind).items():
-                setattr(memo[id(kind)], name, _rebound(member, memo))
-
-        for method in self._methods:
-            owner = self._copy_variable(method.__self__, memo)
-            memo[id(method)] = MethodType(memo[id(method.__func__)], owner)
-        for kind in classes:
-            for name, member in _members(kind).items():
-                if not name.startswith("__") and not hasattr(type(member), "__get__"):
-                    setattr(memo[id(kind)], name, self._copy_variable(member, memo))
-        for function in self._functions:
-            self._fill_function(function, memo)
-        for key, namespace in self._namespaces.items():
-            for name in self._names.intersection(namespace):
-                vars(modules[key])[name] = self._copy_variable(namespace[name], memo)
-        if isinstance(self.controller, MethodType):
-            # Unlike a variable, the controller itself must not be shared.
-            copy.deepcopy(self.controller.__self__, memo)
-        return copy.deepcopy(self.controller, memo)
-
-    def _explore(self, variables: list[Any]) -> None:
-        """Find the user's code among these values and all that they hold."""
-        pending = [(value, True) for value in variables]
-        while pending:
-            value, is_variable = pending.pop()
-            if id(value) in self._seen:
-                continue
-            self._seen[id(value)] = value
-            self._note_compiled_code(value)
-            if isinstance(value, ModuleType):
-                self._add_module(value)
-            elif isinstance(value, FunctionType):
-                pending += [(held, True) for held in self._add_function(value, is_variable)]
-            elif isinstance(value, type):
-                pending += [(held, True) for held in self._add_class(value)]
-            elif not (isinstance(value, logging.Logger | FrameType | Original) or _is_shared(value)):
-                if isinstance(value, MethodType) and self._is_own_function(value.__func__):
-                    self._methods.append(value)
-                pending += [(held, False) for held in gc.get_referents(value) if gc.is_tracked(held)]
-
-    def _add_module(self, module: ModuleType) -> None:
-        if type(module) is ModuleType and self._is_own(vars(module)) and not _is_compiled(vars(module)):
-            self._modules.append(module)
-            self._namespaces[id(vars(module))] = vars(module)
-
-    def _add_function(self, function: FunctionType, is_variable: bool) -> list[Any]:
-        """Note a function to copy, and return the values that it holds."""
-        if self._is_own_function(function):
-            self._namespaces[id(function.__globals__)] = function.__globals__
-            for code in _nested_code(function.__code__):
-                self._names.update(code.co_names)
-                self.may_share_state |= any(one.opname == "IMPORT_NAME" for one in dis.get_instructions(code))
-        # A library's closure may be a decorator around the user's function, or a controller that it has made.
-        elif not (is_variable and function.__closure__):
-            return []
-        self._functions.append(function)
-        cells = [value for cell in function.__closure__ or () for value in _contents(cell)]
-        return [*cells, function.__defaults__, function.__kwdefaults__, *vars(function).values()]
-
-    def _add_class(self, kind: type) -> list[Any]:
-        """Note a class to copy, and return its bases and members. Other metaclasses' classes are shared."""
-        namespace = _module_namespace(kind.__module__)
-        is_own = namespace is not None and self._is_own(namespace) and not _is_compiled(namespace)
-        if type(kind) not in (type, ABCMeta) or not (is_own or any(map(self._is_own_function, vars(kind).values()))):
-            return []
-        self._classes.append(kind)
-        return [*kind.__bases__, *_members(kind).values()]
-
-    def _note_compiled_code(self, value: Any) -> None:
-        if isinstance(value, ModuleType):
-            namespace: Mapping[str, Any] | None = vars(value)
-        else:
-            namespace = _module_namespace(getattr(value if callable(value) else type(value), "__module__", None))
-        if namespace is not None:
-            loads_code = str(namespace.get("__name__")).partition(".")[0] in FOREIGN_FUNCTION_MODULES
-            self.may_share_state |= loads_code or (_is_compiled(namespace) and self._is_own(namespace))
-
-    def _is_own_function(self, value: Any) -> bool:
-        return isinstance(value, FunctionType) and self._is_own(value.__globals__)
-
-    def _is_own(self, namespace: Mapping[str, Any]) -> bool:
-        """Whether these are the globals of the user's script, notebook or module, and not of a library."""
-        package = str(namespace.get("__name__")).partition(".")[0]
-        if package == "gala_mpi":
-            return False
-        if package in ("__main__", self._package):
-            return True
-        if file := namespace.get("__file__"):
-            return not file.startswith(LIBRARY_FOLDERS)
-        # Code that was given to `exec`, or a folder of modules. A built-in module has a spec and no path.
-        return namespace.get("__spec__") is None or "__path__" in namespace
-
-    def _fill_function(self, function: FunctionType, memo: Memo) -> None:
-        made: FunctionType = memo[id(function)]
-        for cell in function.__closure__ or ():
-            for value in _contents(cell):
-                memo[id(cell)].cell_contents = self._copy_variable(value, memo)
-        made.__defaults__ = self._copy_variable(function.__defaults__, memo)
-        made.__kwdefaults__ = self._copy_variable(function.__kwdefaults__, memo)
-        made.__dict__.update({name: self._copy_variable(value, memo) for name, value in vars(function).items()})
-
-    def _copy_variable(self, value: Any, memo: Memo) -> Any:
+    def copy_variable(self, value: Any) -> Any:
         """Return a deep copy, or the value itself if it is to be shared or cannot be copied."""
-        if id(value) in memo:
-            return memo[id(value)]
-        if isinstance(value, ModuleType) or _is_shared(value):
+        if _is_shared(value):
             return value
-        # A failure must leave no half-made object in the memo.
-        trial = dict(memo)
+        self._copy_code_within(value)
+        size_before = len(self._memo)
         try:
-            made = copy.deepcopy(value, trial)
+            return copy.deepcopy(value, self._memo)
         except Exception:
+            # No half-made object may stay in the memo.
+            while len(self._memo) > size_before:
+                self._memo.popitem()
             self.may_share_state = True
             return value
-        memo.update(trial)
-        return made
+
+    def inspect(self, instance: Any) -> None:
+        """Look for compiled code that the instance has loaded by itself, into an attribute or a global."""
+        variables = [value for module in self._modules.values() for value in vars(module).values()]
+        for value in _reachable([instance, *variables], {}):
+            self._note_compiled_code(value)
+
+    def _copy_code_within(self, variable: Any) -> None:
+        # All code exists before any value is copied, since values refer to code and code to values.
+        methods = []
+        self._copy_code(variable, is_variable=True)
+        for value in _reachable([variable], self._visited):
+            self._note_compiled_code(value)
+            if isinstance(value, MethodType):
+                methods.append(value)
+            else:
+                self._copy_code(value, is_variable=False)
+        for method in methods:
+            if id(method.__func__) in self._memo:
+                self._memo[id(method)] = MethodType(
+                    self._memo[id(method.__func__)], self.copy_variable(method.__self__)
+                )
+        while self._unfilled:
+            self._fill(self._unfilled.pop())
+
+    def _copy_code(self, code: Any, *, is_variable: bool) -> Any:
+        """Return the copy of a module, function or class, whose variables `_fill` copies later; else `code` itself."""
+        if id(code) in self._memo:
+            return self._memo[id(code)]
+        if isinstance(code, ModuleType):
+            is_copied = type(code) is ModuleType and self._is_own_python(vars(code))
+            self._memo[id(code)] = self._module(vars(code)) if is_copied else code
+        # A library's closure may be a decorator around the user's function, or a controller that it has made.
+        elif self._is_own_function(code) or (isinstance(code, FunctionType) and is_variable and code.__closure__):
+            self._copy_function(code)
+        elif type(code) in (type, ABCMeta) and self._is_own_class(code):
+            self._copy_class(code)
+        return self._memo.get(id(code), code)
+
+    def _module(self, namespace: dict[str, Any]) -> ModuleType:
+        if id(namespace) not in self._modules:
+            module = self._modules[id(namespace)] = ModuleType(str(namespace.get("__name__")))
+            vars(module).update({name: value for name, value in namespace.items() if name[:2] == name[-2:] == "__"})
+            unread = _UnreadGlobals(self, namespace, vars(module))
+            vars(module).update(__builtins__=unread, __getattr__=unread.attribute)
+        return self._modules[id(namespace)]
+
+    def _copy_function(self, function: FunctionType) -> None:
+        namespace = function.__globals__
+        if self._is_own_function(function):
+            namespace = vars(self._module(namespace))
+        # Functions that share a variable, such as a controller and its `reset`, share its new cell.
+        cells = tuple(
+            self._memo.setdefault(id(cell), CellType(*_contents(cell))) for cell in function.__closure__ or ()
+        )
+        new = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, cells)
+        for name in ("__module__", "__qualname__", "__doc__", "__kwdefaults__"):
+            setattr(new, name, getattr(function, name))
+        self._memo[id(function)] = new
+        self._unfilled.append(function)
+
+    def _copy_class(self, old: type) -> None:
+        bases = tuple(self._copy_code(base, is_variable=True) for base in old.__bases__)
+        basics = {name: member for name, member in vars(old).items() if name in CLASS_BASICS}
+        new = self._memo[id(old)] = type(old)(old.__name__, bases, {**basics, "__qualname__": old.__qualname__})
+        for name, member in _members(old).items():
+            setattr(new, name, self._copy_member(member))
+        self._unfilled.append(old)
+
+    def _copy_member(self, member: Any) -> Any:
+        if isinstance(member, staticmethod | classmethod):
+            return type(member)(self._copy_member(member.__func__))
+        if type(member) is property:
+            return property(*map(self._copy_member, (member.fget, member.fset, member.fdel)))
+        return self._copy_code(member, is_variable=True) if isinstance(member, FunctionType) else member
+
+    def _fill(self, old: FunctionType | type) -> None:
+        """Copy the class attributes of a class, or the closure, defaults and attributes of a function."""
+        new = self._memo[id(old)]
+        if isinstance(old, type):
+            for name, member in _members(old).items():
+                if not name.startswith("__") and not hasattr(type(member), "__get__"):
+                    setattr(new, name, self.copy_variable(member))
+            return
+        for cell in old.__closure__ or ():
+            for value in _contents(cell):
+                self._memo[id(cell)].cell_contents = self.copy_variable(value)
+        new.__defaults__ = self.copy_variable(old.__defaults__)
+        new.__kwdefaults__ = self.copy_variable(old.__kwdefaults__)
+        vars(new).update({name: self.copy_variable(value) for name, value in vars(old).items()})
+
+    def _note_compiled_code(self, value: Any) -> None:
+        is_module = isinstance(value, ModuleType)
+        namespace = vars(value) if is_module else _home(value if callable(value) else type(value))
+        if namespace is not None:
+            loads_code = str(namespace.get("__name__")).partition(".")[0] in FOREIGN_FUNCTION_MODULES
+            is_own_extension = _is_compiled(namespace) and is_users_module(namespace, self._package)
+            self.may_share_state |= loads_code or is_own_extension
+
+    def _is_own_python(self, namespace: Mapping[str, Any] | None) -> bool:
+        return namespace is not None and is_users_module(namespace, self._package) and not _is_compiled(namespace)
+
+    def _is_own_function(self, value: Any) -> bool:
+        return isinstance(value, FunctionType) and self._is_own_python(value.__globals__)
+
+    def _is_own_class(self, value: type) -> bool:
+        return self._is_own_python(_home(value)) or any(map(self._is_own_function, vars(value).values()))
+
+
+class _UnreadGlobals(dict[str, Any]):
+    """The `__builtins__` of a module's copy, where Python looks for each global that the copy does not have yet."""
+
+    def __init__(self, isolation: Isolation, original: dict[str, Any], own: dict[str, Any]) -> None:
+        # The original may itself be a copy, with variables that it has not read yet.
+        inherited = original.get("__builtins__")
+        self._inherited = inherited if isinstance(inherited, _UnreadGlobals) else vars(builtins)
+        super().__init__({name: value for name, value in self._inherited.items() if name not in original})
+        self["__import__"] = lambda *arguments: isolation.copy_variable(builtins.__import__(*arguments))
+        self._isolation = isolation
+        self._original = original
+        self._own = own
+
+    def __missing__(self, name: str) -> Any:
+        value = self._original[name] if name in self._original else self._inherited[name]
+        self._own[name] = self._isolation.copy_variable(value)
+        return self._own[name]
+
+    def attribute(self, name: str) -> Any:
+        """Read a variable as `module.name` does."""
+        with contextlib.suppress(KeyError):
+            if name not in self:
+                return self[name]
+        raise AttributeError(f"module {self._own['__name__']!r} has no attribute {name!r}")
+
+
+def _reachable(values: list[Any], visited: dict[int, Any]) -> Iterator[Any]:
+    """Yield the values and all that they hold, but not what code holds. Skip the `visited` ones, and add the others."""
+    closed = (ModuleType, FunctionType, type, logging.Logger, FrameType, Isolation, _UnreadGlobals)
+    while values:
+        value = values.pop()
+        if id(value) not in visited:
+            visited[id(value)] = value
+            yield value
+            if not (isinstance(value, closed) or _is_shared(value)):
+                values += filter(gc.is_tracked, gc.get_referents(value))
 
 
 def _is_shared(value: Any) -> bool:
     return isinstance(value.__self__ if isinstance(value, MethodType) else value, SHARED_TYPES)
 
 
-def _module_namespace(name: object) -> dict[str, Any] | None:
+def _home(code: Any) -> dict[str, Any] | None:
+    """Return the globals of the module that defines a class or a callable."""
+    name = getattr(code, "__module__", None)
     return getattr(sys.modules.get(name), "__dict__", None) if isinstance(name, str) else None
 
 
 def _is_compiled(namespace: Mapping[str, Any]) -> bool:
     return str(namespace.get("__file__")).endswith(tuple(EXTENSION_SUFFIXES))
-
-
-def _nested_code(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _nested_code(inner)
 
 
 def _contents(cell: CellType) -> list[Any]:
@@ -249,33 +270,3 @@ def _members(kind: type) -> dict[str, Any]:
         for name, member in vars(kind).items()
         if name != "_abc_impl" and not isinstance(member, GetSetDescriptorType | MemberDescriptorType)
     }
-
-
-def _shallow_module(namespace: Mapping[str, Any]) -> ModuleType:
-    module = ModuleType(str(namespace.get("__name__")))
-    vars(module).update(namespace)
-    return module
-
-
-def _shallow_function(function: FunctionType, namespace: dict[str, Any], memo: Memo) -> FunctionType:
-    """Functions that share a variable, such as a controller and its `reset`, share its new cell."""
-    cells = tuple(memo.setdefault(id(cell), CellType(*_contents(cell))) for cell in function.__closure__ or ())
-    made = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, cells)
-    for name in ("__module__", "__qualname__", "__doc__", "__kwdefaults__"):
-        setattr(made, name, getattr(function, name))
-    return made
-
-
-def _empty_class(kind: type, memo: Memo) -> type:
-    bases = tuple(memo.get(id(base), base) for base in kind.__bases__)
-    basics = {name: member for name, member in vars(kind).items() if name in CLASS_BASICS}
-    return type(kind)(kind.__name__, bases, {**basics, "__qualname__": kind.__qualname__})
-
-
-def _rebound(member: Any, memo: Memo) -> Any:
-    """Return the member of a class with the copies of the functions in it."""
-    if isinstance(member, staticmethod | classmethod):
-        return type(member)(_rebound(member.__func__, memo))
-    if type(member) is property:
-        return property(*(_rebound(part, memo) for part in (member.fget, member.fset, member.fdel)))
-    return memo.get(id(member), member)

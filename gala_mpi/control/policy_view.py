@@ -1,4 +1,7 @@
-"""The environment as a policy sees it in training: disturbed, and behind the stages of its controller."""
+"""Runs the stages and the disturbances between a plant and a network.
+
+Training wraps the simulators in a `PolicyView`, and evaluations wrap the controller in a `DeployedController`.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,10 @@ from typing import cast
 
 import numpy as np
 
+from gala_mpi.control.controllers import ALL_ROWS, BatchController
+from gala_mpi.control.disturbances import STREAM, Actuators, Disturbance, with_noise
 from gala_mpi.control.disturbed import GroupDisturbances, check_disturbable
-from gala_mpi.control.stages import Stages
+from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Actions, Array, Observations
@@ -19,19 +24,126 @@ from gala_mpi.settings import EnvironmentConfig
 def policy_spaces(
     config: EnvironmentConfig, observations: Observations, actions: Actions
 ) -> tuple[Observations, Actions]:
-    """What the network sees and gives in an environment of these spaces. Raises ConfigError."""
+    """Return the spaces that the network has in an environment of these spaces. Raises ConfigError."""
     stages = Stages(config, observations, actions)
     return stages.observations, stages.actions
 
 
 def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
-    """The simulators with those spaces. Their layout must be final. Raises ConfigError."""
+    """Give the simulators the spaces of the network. Their layout must be final. Raises ConfigError."""
     stages = Stages(config, simulators.observations, simulators.actions)
     if config.disturb:
         check_disturbable(simulators)
     elif stages.is_empty:
         return simulators
     return cast(Simulators, PolicyView(simulators, stages, disturbs=config.disturb))
+
+
+class StageRunner:
+    """The stages of `count` running episodes, with their states and base controllers. Raises ConfigError.
+
+    Disjoint slices of rows may be used from different threads.
+
+    Attributes:
+        states: The stages' states (count, state_size).
+        inputs: What the network has last been given (count, ...).
+    """
+
+    def __init__(self, stages: Stages, count: int) -> None:
+        self._stages = stages
+        self._controllers = stages.correction.make_controllers(count) if stages.correction else None
+        space = stages.applied.space
+        self._base = np.zeros((count, *(space.shape or ())), space.dtype)
+        self.states = stages.start(count)
+        self.inputs = np.zeros((count, *stages.observations.shape), stages.observations.dtype)
+
+    def forget(self, begins: Bools, rows: slice = ALL_ROWS) -> None:
+        """Note that an episode `begins` in some of the `rows`."""
+        self.states[rows][begins] = 0
+        if self._controllers:
+            self._controllers.forget(begins, rows)
+
+    def observe(self, observations: Array, where: Bools | None, rows: slice = ALL_ROWS) -> Array:
+        """Return the network's inputs for the `rows`. A base controller is asked only `where` a row is True."""
+        if self._controllers:
+            self._base[rows] = self._controllers.act(observations, where, rows)
+        inputs: Array = self._stages.observe(self.states[rows], observations, self._base[rows])
+        self.inputs[rows] = inputs
+        return inputs
+
+    def act(self, actions: Array, rows: slice = ALL_ROWS) -> Array:
+        """Return what the environment takes when the network answers the last `observe` with these decoded actions."""
+        decision = Decision(self.inputs[rows], self._base[rows])
+        applied, self.states[rows] = self._stages.act(self.states[rows], actions, decision)
+        return np.asarray(applied)
+
+
+class DeployedController(BatchController):
+    """A network or a baseline as the plant meets it: with the environment's spaces, and perhaps disturbed.
+
+    Args:
+        source: Chooses the actions.
+        stages: Those of the run.
+        count: The number of rows.
+        is_network: Whether `source` has the network's spaces, and passes all stages. A baseline has the environment's,
+            and gets the same actuators: limit and rounding.
+        disturbance: What comes between the controller and the plant. The controller sees the noise, but is told
+            nothing of what becomes of its actions.
+        deviations: The standard deviation of each sensor, which scales a disturbance's noise.
+    """
+
+    def __init__(
+        self,
+        source: BatchController,
+        stages: Stages,
+        count: int,
+        *,
+        is_network: bool = False,
+        disturbance: Disturbance | None = None,
+        deviations: Array | None = None,
+    ) -> None:
+        self._source = source
+        self._stages = stages
+        self._runner = StageRunner(stages, count) if is_network else None
+        self._baseline_states = stages.start(count)
+        self._noise = None
+        self._actuators = None
+        if disturbance:
+            self._actuators = Actuators(stages.applied, count, disturbance.delay)
+            self._actuators.delays[:] = disturbance.delay
+            self._actuators.gains[:] = disturbance.gain
+        if disturbance and disturbance.noise:
+            assert deviations is not None
+            self._noise = disturbance.noise * deviations
+
+    def begin(self, seed: int, rows: range) -> None:
+        """Start an episode in each row."""
+        self._source.begin(seed, rows)
+        self.forget(np.ones(len(rows), np.bool_))
+        if self._noise is not None:
+            # A stream for each row: all controllers meet the same noise, however many episodes run side by side.
+            self._generators = [np.random.default_rng([seed, row, STREAM]) for row in rows]
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        """Return the actions (N, ...) that reach the plant."""
+        if self._noise is not None:
+            drawn = np.array([generator.standard_normal(len(self._noise)) for generator in self._generators])
+            observations = with_noise(observations, self._noise * drawn, self._stages.measured.bounds)
+        if self._runner:
+            applied = self._runner.act(self._source.act(self._runner.observe(observations, where), where))
+        else:
+            targets = self._source.act(observations, where)
+            applied, self._baseline_states = self._stages.act(self._baseline_states, targets, None)
+        return self._actuators.arriving(applied, where) if self._actuators else applied
+
+    def forget(self, rows: Bools) -> None:
+        """Note that a new episode begins in these rows (N,)."""
+        self._source.forget(rows)
+        self._baseline_states[rows] = 0
+        if self._runner:
+            self._runner.forget(rows)
+        if self._actuators:
+            self._actuators.forget(rows)
 
 
 class PolicyView(Layer):
@@ -49,12 +161,7 @@ class PolicyView(Layer):
         self._stages = stages
         self._disturbs = disturbs
         self._disturbances: list[GroupDisturbances] = []
-        count = simulators.count
-        self._controllers = stages.correction.controllers(count) if stages.correction else None
-        space = stages.applied.space
-        self._base = np.zeros((count, *(space.shape or ())), space.dtype)
-        self._states = stages.start(count)
-        self._inputs = np.zeros((count, *self.observations.shape), self.observations.dtype)
+        self._runner = StageRunner(stages, simulators.count)
 
     def reset(self, seed: int) -> Array:
         """Start an episode in every simulator. The seed fixes the disturbances too. Raises ConfigError."""
@@ -62,16 +169,16 @@ class PolicyView(Layer):
         if self._disturbs:
             groups = range(len(self._inner.groups))
             self._disturbances = [GroupDisturbances(self._inner, group, seed) for group in groups]
-        begins = np.ones(len(observations), np.bool_)
-        inputs = self._observe(slice(None), observations, begins, self._inner.present)
+        self._runner.forget(np.ones(len(observations), np.bool_))
+        inputs = self._runner.observe(observations, self._inner.present)
         self._transcribe_reset(inputs)
         return inputs
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """Take the network's rows `actions` (n, k) in the simulators of a group."""
         rows = self._inner.rows(group)
-        chosen = self.actions.decode(actions)
-        applied, self._states[rows] = self._stages.act(self._states[rows], self._inputs[rows], self._base[rows], chosen)
+        policy_actions = self.actions.decode(actions)
+        applied = self._runner.act(policy_actions, rows)
         if self._disturbs:
             step = self._inner.take(self._disturbances[group].actuators.arriving(applied), group)
             self._disturbances[group].follow(step)
@@ -79,37 +186,23 @@ class PolicyView(Layer):
             # An environment may change its action in place.
             step = self._inner.take(applied.copy(), group)
         if (step.terminated | step.truncated).any():
-            self._observe_finals(rows, step)
-        step.observations = self._observe(rows, step.observations, step.over, step.present)
-        self._transcribe_step(step, chosen, group)
+            # After a termination no base controller acts.
+            step.finals = self._runner.observe(step.last_observations(), step.truncated & step.valid, rows)
+            if step.final_observations is not None:
+                step.final_observations = step.finals[step.truncated]
+        self._runner.forget(step.over, rows)
+        step.observations = self._runner.observe(step.observations, step.present, rows)
+        self._transcribe_step(step, policy_actions, group)
         return step
-
-    def _observe(self, rows: slice, observations: Array, begins: Bools, present: Bools | None) -> Array:
-        """Return the network's next inputs. The rows in which an episode `begins` forget the one before."""
-        self._states[rows][begins] = 0
-        if self._controllers:
-            self._controllers.forget(begins, rows)
-            self._base[rows] = self._controllers.act(observations, rows, present)
-        inputs: Array = self._stages.observe(self._states[rows], observations, self._base[rows])
-        self._inputs[rows] = inputs
-        return inputs
-
-    def _observe_finals(self, rows: slice, step: Step) -> None:
-        """Pass the last observations of episodes through the stages. After a termination no base controller acts."""
-        last = step.last_observations()
-        base = self._controllers.act(last, rows, step.truncated & step.valid) if self._controllers else None
-        step.finals = self._stages.observe(self._states[rows], last, base)
-        if step.final_observations is not None:
-            step.final_observations = step.finals[step.truncated]
 
     def state(self) -> dict[str, Array] | None:
         """Return all that the next step depends on, or None: base controllers and disturbances cannot be saved."""
-        state = None if self._controllers or self._disturbs else self._inner.state()
+        state = None if self._stages.correction or self._disturbs else self._inner.state()
         return None if state is None else state | {name: own.copy() for name, own in self._own_state().items()}
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave, after a reset. Raises ValueError if it is that of other simulators."""
-        if self._controllers or self._disturbs:
+        if self._stages.correction or self._disturbs:
             raise ValueError("the state of a base controller or of disturbances cannot be restored")
         own = self._own_state()
         for name, values in own.items():
@@ -120,16 +213,17 @@ class PolicyView(Layer):
         for name, values in own.items():
             values[:] = state[name]
         if self.transcriber:
-            self.transcriber.shown[:] = self._inputs.reshape(len(self._inputs), -1)[
-                :, : self.transcriber.shown.shape[1]
-            ]
+            inputs = self._runner.inputs
+            self.transcriber.shown[:] = inputs.reshape(len(inputs), -1)[:, : self.transcriber.shown.shape[1]]
 
     def _own_state(self) -> dict[str, Array]:
         """Return views by their names in a checkpoint. The history's next state follows from the windows."""
+        inputs = self._runner.inputs
         own = {}
         if self.history:
-            own["windows"] = self._inputs
+            own["windows"] = inputs
         if self.rate_limit:
-            own["last_actions"] = self._states[:, self._stages.limit_columns]
-            own["limited_observations"] = self._inputs[:, : self._stages.extended.shape[0]]
-        return own or {"observations_in_view": self._inputs}
+            own["limited_observations"] = inputs[:, : self._stages.extended.shape[0]]
+        own = own or {"observations_in_view": inputs}
+        stored = [stage for stage in self._stages.chain if stage.state_key]
+        return own | {stage.state_key: self._runner.states[:, stage.columns] for stage in stored}

@@ -1,12 +1,13 @@
-"""The stages between a plant and a policy's network, composed in one place.
+"""The stages between a plant and a policy's network, and the one place that composes them.
 
     observation -> + base action -> + last action -> window of the history -> network
     network -> + base action or last action -> rate limit -> whole numbers -> ramp -> applied action
 
 The stages are pure functions of a *state*: one row of float32 for each episode, which is zero at its start. They take
-NumPy arrays or torch tensors. Training (`envs.policy_view`), evaluations (`inference.deployed`), `predict` and the
-exports of torch all call this code. The templates of C repeat it, and tests/export/test_one_controller.py
-holds every form to the same actions.
+NumPy arrays or torch tensors, so training, evaluations, `predict` and the exports of torch all call this code. The
+templates of C repeat it, and tests/export/test_one_controller.py holds every form to the same actions.
+
+To add a stage, subclass `Stage`, and give it its place in `Stages.__init__`.
 
 The base controller is the user's code, with a state of its own, so its action is an input here. Disturbances belong to
 the plant, outside these stages.
@@ -14,42 +15,273 @@ the plant, outside these stages.
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
+from typing import NamedTuple
+
 import numpy as np
+from gymnasium import spaces
 
-from gala_mpi.control.arrays import Rows, cast, constant, flat, from_pairs, library, side_by_side, to_pairs
-from gala_mpi.control.corrected import Correction, followed_by_action, with_action
+from gala_mpi.control.arrays import Rows, between, cast, constant, flat, from_pairs, library, side_by_side, to_pairs
+from gala_mpi.control.controllers import BASE_SETTING, ControllerCode, Controllers, find_controller
 from gala_mpi.control.history import History
-from gala_mpi.control.rate_limit import RateLimit
-from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
+from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.action_changes import UNLIMITED
+from gala_mpi.signals import Signal
+
+LIMIT_SETTING = "max_action_change"
+# The difference of two such actions still fits into float32.
+LARGEST_ACTION = 1e38
+# A state keeps 48 bits of an action.
+STATE_ROUNDING = 2.0**-46
+# Rounding may cost at most this share of a limit.
+MOST_LOSS = 0.01
 
 
-class Ramp:
+class Decision(NamedTuple):
+    """What a policy's action was chosen from: the network's `inputs`, and the `base` controller's actions, if any."""
+
+    inputs: Rows
+    base: Rows | None
+
+
+class Stage:
+    """One stage. Its methods get only its own `columns` of the states, and by default pass everything on.
+
+    Attributes:
+        state_size: The numbers that it remembers of an episode.
+        state_name: What they are, for messages.
+        state_key: Their name in a checkpoint, if a resume needs them.
+        columns: Where they lie in the whole state. `Stages` sets this.
+    """
+
+    state_size = 0
+    state_name = ""
+    state_key = ""
+    columns = slice(0, 0)
+
+    def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
+        """Pass observations (n, ...) on towards the network. `base` are the base controller's actions, if any."""
+        return observations
+
+    def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
+        """Turn a policy's actions (n, ...) into targets for the actuators. Return them and the next states."""
+        return actions, states
+
+    def actuate(self, states: Rows, targets: Rows) -> tuple[Rows, Rows]:
+        """Return what the actuators make of targets (n, ...), a baseline's too, and the next states."""
+        return targets, states
+
+
+class HistoryStage(Stage):
+    """--history: the network sees a window of its episode in the place of one observation."""
+
+    state_name = "the history"
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self.state_size = history.state_size
+
+    def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
+        """Return the windows."""
+        return self._history.shown(states, observations)
+
+    def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
+        """Remember the windows and the policy's actions."""
+        return actions, self._history.after(decision.inputs, actions)
+
+
+class Correction(Stage):
+    """--base-controller: the policy learns a bounded correction to a user's controller (residual RL).
+
+    To the learner, controller and simulator together are the environment. Its `actions` are corrections, in the units
+    of the simulator's. Its `observations` end with the controller's action, which shows the policy what a stateful one
+    remembers. Raises ConfigError unless the actions are continuous and bounded.
+    """
+
+    def __init__(self, config: EnvironmentConfig, observations: Observations, actions: Actions) -> None:
+        box = actions.space
+        if not isinstance(box, spaces.Box):
+            cause = "a correction needs continuous actions, not discrete ones"
+            raise ConfigError.because(BASE_SETTING, f"{cause}; leave it out")
+        if not (bounded := has_bounds(box)).all():
+            unbounded = actions.element(int(bounded.argmin()))
+            cause = f"a correction is a share of each action's range, but {unbounded} has no bounds"
+            raise ConfigError.because(BASE_SETTING, f"{cause}; give it real ones")
+        reach = np.asarray(config.max_correction * (box.high.astype(np.float64) - box.low), box.dtype)
+        self._name = str(config.base_controller)
+        self._code: ControllerCode | None = None
+        self._plant_spaces = observations, actions
+        self._bounds = box.low.ravel().astype(np.float64), box.high.ravel().astype(np.float64)
+        self.observations = _followed_by_action(observations, actions, "base_action")
+        corrections = Actions.of(spaces.Box(np.asarray(-reach), reach, box.shape, box.dtype.type), scaled=True)
+        self.actions = replace(corrections, signals=actions.signals)
+
+    def find_controller(self) -> ControllerCode:
+        """Return the user's function, class or object. The first call imports its module. Raises ConfigError."""
+        if self._code is None:
+            self._code = find_controller(BASE_SETTING, self._name)
+        return self._code
+
+    def make_controllers(self, count: int) -> Controllers:
+        """Make new instances of the base controller for `count` rows. Raises ConfigError."""
+        return Controllers(BASE_SETTING, self._name, *self._plant_spaces, count=count, code=self.find_controller())
+
+    def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
+        """Append the base controller's actions."""
+        return _append_action(observations, base, self.observations)
+
+    def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
+        """Add the corrections to the base controller's actions."""
+        count = self.actions.count
+        return self.clip(flat(decision.base, count, np.float64) + flat(actions, count, np.float64)), states
+
+    def clip(self, actions: Rows) -> Rows:
+        """Clip actions (n, ...) to the environment's bounds, as float64 (n, k)."""
+        return between(flat(actions, self.actions.count, np.float64), *self._bounds)
+
+
+class RateLimit(Stage):
+    """--max-action-change: a limit on how far each of k actuators may move in one step. Raises ConfigError.
+
+    To the learner, limit and simulator together are the environment. Its observations end with the last action that
+    the simulator took. Its actions are moves from there, whose bounds are the limit, so no learner can try or imagine a
+    faster one. Under a base controller they stay corrections, and the limit acts on the sum.
+
+    The state (n, 2 k) is the last action minus the initial one, and what rounding to float32 has left of that.
+
+    Attributes:
+        observations: The given observations, followed by the last action.
+        moves: What a policy without a base controller gives. An actuator without a limit gets its action itself.
+        applied: The environment's actions.
+        low: The least action (k,). This and the following are float64.
+        high: The greatest action (k,).
+        initial: The action (k,) before an episode's first.
+        most: The largest change (k,); UNLIMITED where the bounds allow no larger one.
+        is_limited: Which actuators (k,) have a limit.
+        rounding: A change stops short of `most` by this share of the action's size, so that rounding cannot exceed it.
+    """
+
+    state_name = "the last action for the rate limit"
+    state_key = "last_actions"
+
+    def __init__(self, config: EnvironmentConfig, observations: Observations, actions: Actions) -> None:
+        box = actions.space
+        if not isinstance(box, spaces.Box):
+            cause = "a limit needs continuous actions, not discrete ones"
+            raise ConfigError.because(LIMIT_SETTING, f"{cause}; leave it out")
+        self._box = box
+        self._takes_moves = not config.base_controller
+        self.state_size = 2 * actions.count
+        self.observations = _followed_by_action(observations, actions, "last_action")
+        self.applied = actions
+        self.low = box.low.ravel().astype(np.float64).clip(-LARGEST_ACTION, LARGEST_ACTION)
+        self.high = box.high.ravel().astype(np.float64).clip(-LARGEST_ACTION, LARGEST_ACTION)
+        self.initial = self._check_initial(config.initial_action or tuple(np.clip(0, self.low, self.high)))
+        most = _for_each_action(LIMIT_SETTING, config.max_action_change, actions.count)
+        self.most = np.where(most < self.high - self.low, most, UNLIMITED)
+        self.is_limited = self.most < UNLIMITED
+        self.rounding = max(float(np.finfo(box.dtype).eps), STATE_ROUNDING)
+        self._check_resolution()
+        self._reach_at_zero = self.most - self.rounding * (self.most + np.abs(self.initial))
+        self.moves = self._make_moves()
+
+    def last(self, states: Rows) -> Rows:
+        """Return the last actions (n, k), in float64."""
+        return between(constant(self.initial, states) + from_pairs(states), self.low, self.high)
+
+    def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
+        """Append the last actions."""
+        return _append_action(observations, self.last(states), self.observations)
+
+    def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
+        """Add the policy's moves to the last actions, unless it corrects a base controller."""
+        if not self._takes_moves:
+            return actions, states
+        origins = constant(self.is_limited.astype(np.float64), states) * self.last(states)
+        return origins + flat(actions, len(self.most), np.float64), states
+
+    def actuate(self, states: Rows, targets: Rows) -> tuple[Rows, Rows]:
+        """Move as near to the targets as the limit allows."""
+        count = len(self.most)
+        last = self.last(states)
+        reach = constant(self._reach_at_zero, states) - constant(np.array([self.rounding]), states) * abs(last)
+        reach = library(states).maximum(reach, constant(np.zeros(1), states))
+        allowed = between(flat(targets, count, np.float64), self.low, self.high)
+        applied = cast(between(allowed, last - reach, last + reach), self._box.dtype).reshape(-1, *self._box.shape)
+        return applied, to_pairs(flat(applied, count, np.float64) - constant(self.initial, applied))
+
+    def _check_initial(self, given: tuple[float, ...]) -> Array:
+        with np.errstate(over="ignore"):
+            values = _for_each_action("initial_action", given, len(self.low)).astype(self._box.dtype).astype(np.float64)
+        for index in np.flatnonzero((values < self.low) | (values > self.high)):
+            bounds = f"for {self.applied.element(int(index))} {self.low[index]:g} to {self.high[index]:g}"
+            raise ConfigError("initial_action", float(values[index]), f"an action within the bounds, {bounds}")
+        return values
+
+    def _check_resolution(self) -> None:
+        largest = np.where(has_bounds(self._box).ravel(), np.maximum(-self.low, self.high), np.abs(self.initial))
+        least = self.rounding * (largest + np.abs(self.initial)) / MOST_LOSS
+        for index in np.flatnonzero(self.most < np.maximum(least, np.finfo(self._box.dtype).tiny)):
+            cause = f"{self.most[index]:g} is lost in the rounding of {self.applied.element(int(index))}"
+            raise ConfigError.because(LIMIT_SETTING, f"{cause}, which is {self._box.dtype}; raise it")
+
+    def _make_moves(self) -> Actions:
+        box = self._box
+        reach = np.minimum(self.most, np.finfo(box.dtype).max)
+        low = np.where(self.is_limited, -reach, box.low.ravel()).astype(box.dtype).reshape(box.shape)
+        high = np.where(self.is_limited, reach, box.high.ravel()).astype(box.dtype).reshape(box.shape)
+        moves = Actions.of(spaces.Box(low, high, box.shape, box.dtype.type), scaled=True)
+        return replace(moves, signals=self.applied.signals)
+
+
+class Rounding(Stage):
+    """Rounds the actions that are whole numbers (`is_whole`), and gives all the shape and type of their space."""
+
+    def __init__(self, actions: Actions) -> None:
+        self._actions = actions
+        self.is_whole = np.array([] if actions.choices else [signal.whole for signal in actions.signals], np.bool_)
+        self.has_whole_actions = bool(self.is_whole.any())
+
+    def actuate(self, states: Rows, targets: Rows) -> tuple[Rows, Rows]:
+        """Round. A half goes to the even number, as by Python's `round`."""
+        if self.has_whole_actions:
+            rows = flat(targets, self._actions.count, np.float64)
+            targets = library(rows).where(constant(self.is_whole, rows), library(rows).round(rows), rows)
+        space = self._actions.space
+        return cast(targets, np.dtype(space.dtype)).reshape(-1, *(space.shape or ())), states
+
+
+class Ramp(Stage):
     """Remembers where each period's ramp begins and ends, for actions that the plant approached linearly in training.
 
-    Its state (n, 4 k) holds the action before the last, and then the last, each as pairs of its offset from `initial`.
+    The state (n, 4 k) holds the action before the last, and then the last, each as pairs of its offset from `initial`.
 
     Attributes:
         is_ramped: Which of the actions (k,) ramp. The others jump at the start of a period.
         initial: The action (k,) before an episode's first.
     """
 
+    state_name = "the ramp"
+
     def __init__(self, actions: Actions) -> None:
         self.is_ramped = np.array([signal.ramp_from is not None for signal in actions.signals])
         self.initial = np.array([signal.ramp_from or 0.0 for signal in actions.signals])
         self.state_size = 4 * actions.count
 
-    def after(self, states: Rows, applied: Rows) -> Rows:
-        """Return the states once the ramp to these actions (n, ...) has begun."""
-        offsets = flat(applied, len(self.initial), np.float64) - constant(self.initial, states)
-        return side_by_side([states[:, self.state_size // 2 :], to_pairs(offsets)])
+    def actuate(self, states: Rows, targets: Rows) -> tuple[Rows, Rows]:
+        """Begin the ramp to the targets."""
+        offsets = flat(targets, len(self.initial), np.float64) - constant(self.initial, states)
+        return targets, side_by_side([states[:, self.state_size // 2 :], to_pairs(offsets)])
 
     def origins(self, states: Rows) -> Rows:
-        """Return the actions (n, k) at the start of the current period, in float64."""
-        before = from_pairs(states[:, : self.state_size // 2])
-        last = from_pairs(states[:, self.state_size // 2 :])
-        offsets = library(states).where(constant(self.is_ramped, states), before, last)
-        return constant(self.initial, states) + offsets
+        """Return the actions (n, k) at the start of the current period, in float64, from the *whole* states."""
+        own = states[:, self.columns]
+        before = from_pairs(own[:, : self.state_size // 2])
+        last = from_pairs(own[:, self.state_size // 2 :])
+        return constant(self.initial, states) + library(states).where(constant(self.is_ramped, states), before, last)
 
 
 class Stages:
@@ -67,8 +299,8 @@ class Stages:
         extended: The observations followed by the base action and the last action, of which a history makes windows.
         observations: What the network sees.
         actions: What the network chooses, after `Actions.decode`: actions, corrections or moves.
-        is_whole: Which of the applied actions (k,) are rounded.
-        state_size: The numbers of a state: those of the history, of the limit, and of the ramp.
+        chain: The stages in the order in which an action passes them, which is that of their columns in a state.
+        state_size: The numbers of a whole state.
 
     Raises:
         ConfigError: The spaces do not allow a stage.
@@ -79,34 +311,33 @@ class Stages:
     ) -> None:
         self.measured = self.extended = observations
         self.applied = self.actions = actions
-        self.limit = RateLimit.of(config, observations, actions)
         self.correction = Correction(config, observations, actions) if config.base_controller else None
         if self.correction:
             self.extended = self.correction.observations
             self.actions = self.correction.actions
-        elif self.limit:
-            self.actions = self.limit.moves
+        self.limit = RateLimit(config, self.extended, actions) if config.max_action_change else None
         if self.limit:
-            self.extended = followed_by_action(self.extended, actions, "last_action")
+            self.extended = self.limit.observations
+            self.actions = self.actions if self.correction else self.limit.moves
         self.history = History.of(config, self.extended, self.actions)
         self.observations = self.history.observations if self.history else self.extended
+        window = HistoryStage(self.history) if self.history else None
+        self.rounding = Rounding(actions)
+        has_ramps = not actions.choices and any(signal.ramp_from is not None for signal in actions.signals)
+        self.ramp = Ramp(actions) if ramps and has_ramps else None
 
-        signals = () if actions.choices else actions.signals
-        self.is_whole = np.array([signal.whole for signal in signals], np.bool_)
-        self._rounds = bool(self.is_whole.any())
-        self.ramp = Ramp(actions) if ramps and any(signal.ramp_from is not None for signal in signals) else None
-
-        history_end = self.history.state_size if self.history else 0
-        limit_end = history_end + (self.limit.state_size if self.limit else 0)
-        self.state_size = limit_end + (self.ramp.state_size if self.ramp else 0)
-        self.history_columns = slice(0, history_end)
-        self.limit_columns = slice(history_end, limit_end)
-        self.ramp_columns = slice(limit_end, self.state_size)
+        self._towards_network = [stage for stage in (self.correction, self.limit, window) if stage]
+        # Rounding follows the limit, so that small moves add up to a whole step.
+        self.chain = [stage for stage in (window, self.correction, self.limit, self.rounding, self.ramp) if stage]
+        self.state_size = 0
+        for stage in self.chain:
+            stage.columns = slice(self.state_size, self.state_size + stage.state_size)
+            self.state_size += stage.state_size
 
     @property
     def is_empty(self) -> bool:
         """Whether the network meets the environment directly."""
-        return not (self.state_size or self.correction or self._rounds)
+        return len(self.chain) == 1 and not self.rounding.has_whole_actions
 
     def start(self, count: int) -> Array:
         """Return the states of `count` episodes that begin."""
@@ -120,55 +351,67 @@ class Stages:
             observations: The environment's rows (n, ...).
             base: The base controller's actions (n, ...) within their bounds, if there is a controller.
         """
-        rows = observations
-        if self.correction:
-            rows = self.correction.shown(rows, base)
-        if self.limit:
-            rows = with_action(rows, self.limit.last(states[:, self.limit_columns]), self.extended)
-        if self.history:
-            rows = self.history.shown(states[:, self.history_columns], rows)
-        return rows
+        for stage in self._towards_network:
+            observations = stage.observe(states[:, stage.columns], observations, base)
+        return observations
 
-    def act(self, states: Rows, inputs: Rows, base: Rows | None, chosen: Rows) -> tuple[Rows, Rows]:
+    def act(self, states: Rows, actions: Rows, decision: Decision | None) -> tuple[Rows, Rows]:
         """Return the actions (n, ...) that the environment takes, and the next states.
 
         Args:
             states: The states that `observe` was given.
-            inputs: What it returned.
-            base: The base controller's actions that it was given.
-            chosen: The network's decoded actions (n, ...).
+            actions: The network's decoded actions (n, ...), or a baseline's.
+            decision: What `observe` returned and the base actions that it was given. None stands for a baseline,
+                which passes only the actuators.
         """
-        targets = chosen
-        if self.correction:
-            targets = self.correction.added(base, chosen)
-        elif self.limit:
-            targets = self.limit.moved(states[:, self.limit_columns], chosen)
-        applied, states = self.actuate(states, targets)
-        if self.history:
-            states = side_by_side([self.history.after(inputs, chosen), states[:, self.history_columns.stop :]])
-        return applied, states
+        next_states = []
+        for stage in self.chain:
+            own = states[:, stage.columns]
+            if decision is not None:
+                actions, own = stage.interpret(own, actions, decision)
+            actions, own = stage.actuate(own, actions)
+            next_states.append(own)
+        return actions, side_by_side(next_states)
 
-    def actuate(self, states: Rows, targets: Rows) -> tuple[Rows, Rows]:
-        """Return the actions (n, ...) nearest to the `targets` that the actuators allow, and the next states.
 
-        A baseline passes only these last stages.
-        """
-        limit_states = states[:, self.limit_columns]
-        ramp_states = states[:, self.ramp_columns]
-        applied = targets
-        if self.limit:
-            applied = self.limit.towards(limit_states, applied)
-            limit_states = self.limit.after(applied)
-        # After the limit, so that small moves add up to a whole step.
-        if self._rounds:
-            applied = self._rounded(applied)
-        space = self.applied.space
-        applied = cast(applied, np.dtype(space.dtype)).reshape(-1, *(space.shape or ()))
-        if self.ramp:
-            ramp_states = self.ramp.after(ramp_states, applied)
-        return applied, side_by_side([states[:, self.history_columns], limit_states, ramp_states])
+def base_signals(actions: Actions, prefix: str = "base") -> list[Signal]:
+    """List the names and units of the base controller's action, or of the one that `prefix` names."""
+    return [replace(signal, name=f"{prefix}_{signal.name}") for signal in map(actions.signal, range(actions.count))]
 
-    def _rounded(self, actions: Rows) -> Rows:
-        """Round the whole-numbered actions. A half goes to the even number, as by Python's `round`."""
-        rows = flat(actions, self.applied.count, np.float64)
-        return library(rows).where(constant(self.is_whole, rows), library(rows).round(rows), rows)
+
+def _followed_by_action(observations: Observations, actions: Actions, key: str) -> Observations:
+    """Describe the observations with a continuous action behind all else. Its names begin as its `key` does."""
+    assert isinstance(actions.space, spaces.Box)
+    extended = Observations.of(_space_with_action(observations.space, actions.space, key))
+    if not any(part.sides for part in observations.parts):
+        # The rows of a Tuple are float32, which would round what a Box of several axes has in float64.
+        extended = replace(extended, dtype=np.result_type(observations.dtype, np.float32))
+    if not observations.signals:
+        return extended
+    return replace(extended, signals=(*observations.signals, *base_signals(actions, key.removesuffix("_action"))))
+
+
+def _space_with_action(space: Space, box: spaces.Box, key: str) -> Space:
+    """Make the space with an action behind all else. A vector stays a vector, and a Dict a Dict."""
+    if isinstance(space, spaces.Box) and len(space.shape) == 1:
+        dtype = np.result_type(space.dtype, np.float32)
+        low = np.append(space.low, box.low).astype(dtype)
+        high = np.append(space.high, box.high).astype(dtype)
+        return spaces.Box(low, high, dtype=dtype.type)
+    if isinstance(space, spaces.Dict) and key not in space.spaces:
+        return spaces.Dict([*space.items(), (key, box)])
+    return spaces.Tuple([space, box])
+
+
+def _append_action(observations: Rows, actions: Rows, extended: Observations) -> Rows:
+    """Append actions (n, ...) to observations (n, ...), as rows of the spaces that `_followed_by_action` gave."""
+    count = math.prod(actions.shape[1:])
+    rows = flat(observations, extended.shape[0] - count, extended.dtype)
+    return side_by_side([rows, flat(actions, count, extended.dtype)])
+
+
+def _for_each_action(setting: str, given: tuple[float, ...], count: int) -> Array:
+    if len(given) not in (1, count):
+        several = f", or one for each of the {count} actions" if count > 1 else ""
+        raise ConfigError(setting, " ".join(f"{value:g}" for value in given), f"one number{several}")
+    return np.resize(np.array(given, np.float64), count)

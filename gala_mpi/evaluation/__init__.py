@@ -1,5 +1,1 @@
-"""Using what a run has learned, while it trains or later. No MPI.
-
-Imports `learning`, `storage`, `gossip.moments`, `config` and the ground; imported by `train` and `commands`. Entry
-points: `trained.load_policy` and `evaluation.evaluate`.
-"""
+"""Uses what a run has learned: `load_policy`, `evaluate`, and the commands `eval` and `check`."""

@@ -1,4 +1,4 @@
-"""What a caller gives a policy, one observation or a batch, as the rows that it takes. Local."""
+"""What a caller gives a policy, one observation or a batch, as the rows that it takes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gala_mpi.envs.spaces import Array, Observations, Space
 
 
 def unbatched(space: Space, value: Any) -> list[Any] | None:
-    """The observations of a batch; None for anything else. Raises ValueError if its parts differ in length.
+    """Split a batch into observations, or return None if it is none. Raises ValueError if its parts differ in length.
 
     A batch has a leading axis on every array, as from a vector environment, or is a list of observations.
     """
@@ -26,7 +26,7 @@ def unbatched(space: Space, value: Any) -> list[Any] | None:
     given = dict(enumerate(value)) if not named and isinstance(value, list | tuple) else value
     if not isinstance(given, Mapping) or given.keys() != inner.keys():
         return None
-    columns = [found for key, part in inner.items() if (found := unbatched(part, given[key])) is not None]
+    columns = [column for key, part in inner.items() if (column := unbatched(part, given[key])) is not None]
     if len(columns) < len(inner) or not columns:
         return None
     if len(sizes := {len(column) for column in columns}) > 1:
@@ -35,7 +35,7 @@ def unbatched(space: Space, value: Any) -> list[Any] | None:
 
 
 def observation_rows(observations: Observations, batch: list[Any]) -> Array:
-    """Rows (N, ...). Raises ValueError if an observation does not fit its space, or is not finite."""
+    """Encode observations as rows (N, ...). Raises ValueError if one does not fit its space, or is not finite."""
     if not batch:
         raise ValueError("got an empty batch; pass at least one observation")
     try:
@@ -49,7 +49,7 @@ def observation_rows(observations: Observations, batch: list[Any]) -> Array:
 
 
 def mask_rows(space: Masked, batch: list[Any], masks: Any) -> Array:
-    """Rows (N, width) of the N `masks`; if None, of those within the observations. Raises ValueError."""
+    """Encode the N `masks`, or else those within the observations, as rows (N, width). Raises ValueError."""
     if masks is None:
         masks = [find_mask(None, one, None) for one in batch]
         if masks[0] is None:

@@ -1,10 +1,9 @@
-"""A call from Python: its arguments as a command's options, and the caller's process left as it was. Local."""
+"""A call from Python: its arguments as a command's options, and the caller's process left as it was."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from numbers import Real
 from pathlib import Path
@@ -14,9 +13,9 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.envs.seeding import seed_globals
+from gala_mpi.control.baselines import ALLOWED_BASELINES
+from gala_mpi.envs.seeding import save_globals, seed_globals
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.evaluation.baseline_names import ALLOWED, SETTING
 from gala_mpi.evaluation.options import RUN
 from gala_mpi.evaluation.parameters import MEMBERS
 from gala_mpi.settings.keywords import as_keyword
@@ -28,27 +27,28 @@ Codes = Code | Sequence[Code]
 
 class _Borrowed(gymnasium.Wrapper[Any, Any, Any, Any]):
     def close(self) -> None:
-        """The caller closes it."""
+        """Do nothing: the caller closes it."""
 
 
 def _lending(env: gymnasium.Env[Any, Any]) -> Code:
-    """A factory that gives the caller's environment, and has its name in messages."""
+    """Make a factory that gives the caller's environment, and has its name in messages."""
 
     def make() -> _Borrowed:
         return _Borrowed(env)
 
     kind = type(env.unwrapped)
-    make.__module__, make.__qualname__ = kind.__module__, kind.__qualname__
+    make.__module__ = kind.__module__
+    make.__qualname__ = kind.__qualname__
     return make
 
 
 def several(value: Any) -> tuple[Any, ...]:
-    """One value or a list of them, as a tuple."""
+    """Turn one value, or a list of them, into a tuple."""
     return tuple(value) if isinstance(value, list | tuple) else (value,)
 
 
 def one_policy(policy: str | int) -> tuple[str]:
-    """The names for `parameters.find`. Raises ConfigError if they stand for several policies."""
+    """Turn a policy's name into the option's value. Raises ConfigError if it stands for several policies."""
     if policy == MEMBERS:
         raise ConfigError("policy", policy, "one policy: mean, best, or the number of a rank")
     return (str(policy),)
@@ -57,16 +57,29 @@ def one_policy(policy: str | int) -> tuple[str]:
 @contextlib.contextmanager
 def call_from_python(
     run: str | os.PathLike[str] | None,
+    *,
     env: Code | gymnasium.Env[Any, Any] | None,
     env_kwargs: Mapping[str, Any] | None,
     wrapper: Codes,
     import_: str | Sequence[str],
     network: Code | None,
-    base_controller: Code | None = None,
-    *,
+    base_controller: Code | None,
     needs_run: bool = True,
 ) -> Iterator[dict[str, Any]]:
-    """The fields of `RunOptions`. Callables have names until the block ends. Raises ConfigError."""
+    """Turn the arguments of `evaluate` or `load_policy` into the fields of `RunOptions`. Raises ConfigError.
+
+    Callables have names until the block ends. Then the caller's process is put back as it was.
+
+    Args:
+        run: The run's folder.
+        env: An id, a name, a factory, or an environment that the caller lends.
+        env_kwargs: The environment's arguments.
+        wrapper: The wrappers, as callables or names.
+        import_: Modules to import first.
+        network: The network's factory, or its name.
+        base_controller: The base controller, or its name.
+        needs_run: Whether None is refused as `run`.
+    """
     if not isinstance(run, str | os.PathLike) and (needs_run or run is not None):
         raise ConfigError(RUN, run, "the folder of a run")
     factory = _lending(env) if isinstance(env, gymnasium.Env) else env
@@ -91,14 +104,14 @@ def _name(setting: str, code: object) -> str:
 
 
 def baseline_name(baseline: object) -> str:
-    """What --baseline would be given, within `call_from_python`. Raises ConfigError."""
+    """Return what --baseline would be given, within `call_from_python`. Raises ConfigError."""
     if isinstance(baseline, str):
         return baseline
     if callable(baseline):
         return provide(baseline)
     numbers = np.array(baseline, object).ravel().tolist()
     if not numbers or not all(isinstance(number, Real) for number in numbers):
-        raise ConfigError(SETTING, baseline, f"{ALLOWED}, or a callable")
+        raise ConfigError("baseline", baseline, f"{ALLOWED_BASELINES}, or a callable")
     return ",".join(map(str, numbers))
 
 
@@ -113,8 +126,10 @@ def _keyword(name: str, value: object) -> str:
 @contextlib.contextmanager
 def _process_kept() -> Iterator[None]:
     """Restore what making networks and simulators changes: the global generators, torch's settings, and os._exit."""
-    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
-    threads, dtype, end = torch.get_num_threads(), torch.get_default_dtype(), os._exit
+    restore_generators = save_globals()
+    threads = torch.get_num_threads()
+    dtype = torch.get_default_dtype()
+    end = os._exit
     # The caller may be a callback, whose training still needs its names.
     names = set(PROVIDED)
     gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)  # type: ignore[no-untyped-call]
@@ -124,8 +139,7 @@ def _process_kept() -> Iterator[None]:
         finally:
             # It forgets which seeds were set, so the next call sets them again.
             seed_globals(0)
-            random.setstate(python)
-            np.random.set_state(numpy)  # noqa: NPY002
+            restore_generators()
             torch.set_num_threads(threads)
             torch.set_default_dtype(dtype)
             os._exit = end

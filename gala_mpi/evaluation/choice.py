@@ -3,7 +3,7 @@
 There are two candidates: the newest policy, which is the mean of all ranks, and the best checkpoint. The strongest
 evidence that the run has decides:
 
-1. `eval` has played both on the same episodes: fewer failures win, and then the higher return.
+1. `eval` has run both on the same episodes: fewer failures win, and then the higher return.
 2. The run has ended in order, and has stored whether its returns fell: after a fall the best checkpoint wins.
 3. Otherwise the best checkpoint wins if its rank's episodes were clearly better then than they are now.
 
@@ -19,13 +19,13 @@ from pathlib import Path
 
 from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.falls import LEAST_EPISODES, Sample, is_below
 from gala_mpi.evaluation.stored_policies import list_best, list_members
 from gala_mpi.formats import NewerFormatError
 from gala_mpi.runs.checkpoint import Facts
 from gala_mpi.runs.comparisons import Comparison, checkpoints_mark, read_comparisons
 from gala_mpi.runs.fall import FALL_FILE, Ending, read_ending
 from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.trend import LEAST_EPISODES, Sample, Trend, trend
 
 MEAN = "mean"
 BEST_ONE = "best"
@@ -89,7 +89,7 @@ def current_comparisons(run: Path) -> list[Comparison]:
 
 
 def _choose_by_evaluation(run: Path, newest: Choice) -> Choice | None:
-    """Choose by the most episodes that both candidates have played, if there are any."""
+    """Choose by the most episodes that both candidates have run, if there are any."""
     best = Choice(BEST_ONE, "eval found it better than the newest policy")
     merits: dict[tuple[int, int], dict[Choice, tuple[int, float]]] = defaultdict(dict)
     for one in current_comparisons(run):
@@ -118,7 +118,9 @@ def _has_fallen_since(best: Facts, members: list[Facts]) -> bool:
     """Compare a rank with itself, since another may have other operating conditions."""
     before = _last_returns(best)
     now = next((_last_returns(one) for one in members if one.rank == best.rank), [])
-    return min(len(before), len(now)) >= LEAST_EPISODES and is_below(Sample.of(now), Sample.of(before))
+    if min(len(before), len(now)) < LEAST_EPISODES:
+        return False
+    return trend(Sample.from_returns(before), Sample.from_returns(now)) is Trend.FALLING
 
 
 def _last_returns(facts: Facts) -> list[float]:

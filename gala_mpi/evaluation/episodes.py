@@ -1,8 +1,8 @@
-"""The loop that plays whole episodes, and the seeds that make them the same for every controller.
+"""The loop that runs whole episodes, and the seeds that make them the same for every controller.
 
-Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They are played
-side by side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
-count no more than long ones. Ranks share rounds, and any number of ranks and simulators plays the same episodes.
+Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They run side by
+side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
+count no more than long ones. Ranks share rounds, and any number of ranks and simulators runs the same episodes.
 """
 
 from __future__ import annotations
@@ -15,14 +15,12 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
 from gala_mpi.envs.environments import Episode, Simulators, Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.evaluation.actuation import Actuation, Odometer
-from gala_mpi.evaluation.baselines import Baseline
-from gala_mpi.evaluation.trajectory import Trajectory
-from gala_mpi.learning.policies.player import BLOCK_SIZE
+from gala_mpi.evaluation.measurements import Actuation, ActuatorStatistics, Trajectory
 from gala_mpi.settings import EnvironmentConfig
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
@@ -62,7 +60,7 @@ class PlayedEpisode:
 
 
 def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
-    """The simulators and workers of a rank. By default no process holds more simulators than in training."""
+    """Set the simulators and workers of an evaluating rank. By default no process holds more than in training."""
     count = min(simulators or trained.simulators, episodes, BLOCK_SIZE)
     processes = min(trained.workers * trained.simulator_groups, trained.simulators)
     workers = max(processes, math.ceil(count * processes / trained.simulators))
@@ -70,15 +68,15 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
 
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
-    """The default limit of steps, which cuts no episode short of a limit of the run or of its environment."""
-    return max(LONGEST_EPISODE, kind_of(config).longest_episode(), int(simulators.chain.step_limit))
+    """Return the default limit of steps, which cuts no episode short of a limit of the run or of its environment."""
+    return max(LONGEST_EPISODE, kind_of(config).describe().longest_episode, int(simulators.chain.step_limit))
 
 
 def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
-    """Subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
+    """Yield the subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
     if cut := [episode.length for episode in episodes if episode.cut]:
-        fault = f"{len(cut):,} of {len(episodes):,} episodes were cut after {cut[0]:,} steps"
-        yield "--max-episode-steps", f"{fault}, and count with their return so far; raise --max-episode-steps"
+        cause = f"{len(cut):,} of {len(episodes):,} episodes were cut after {cut[0]:,} steps"
+        yield "--max-episode-steps", f"{cause}, and count with their return so far; raise --max-episode-steps"
     for key, mean in info_means([episode.values for episode in episodes]).items():
         if mean.episodes < len(episodes) and key != SUCCESS:
             covered = f"{mean.episodes:,} of {len(episodes):,} episodes"
@@ -92,7 +90,7 @@ def cap_failures(
 
     A plant charges a failure by the worst reward of the episode so far, which may be 0 if it fails at once.
     """
-    has_failed = kind_of(config).has_failed
+    has_failed = kind_of(config).traits.has_failed
     lowest = min((one.episode_return for one in rivals if not has_failed(one.values)), default=math.inf)
     return [
         replace(one, episode_return=min(one.episode_return, lowest)) if has_failed(one.values) else one
@@ -108,7 +106,7 @@ def rounds(episodes: int, simulators: int) -> list[range]:
 
 
 def seeds(seed: int, block: int) -> tuple[int, int]:
-    """Of a block: for its first simulator, whose successors the others take, and for the policy's noise."""
+    """Derive a block's seeds: that of its first simulator, whose successors the others take, and that of noise."""
     simulators, noise = np.random.SeedSequence([seed, block]).generate_state(2)
     # Those of ALE are int32.
     return int(simulators) >> 2, int(noise)
@@ -117,7 +115,7 @@ def seeds(seed: int, block: int) -> tuple[int, int]:
 class Round:
     """One episode on each of the first simulators, side by side. Begin it with `reset` or `join`.
 
-    A simulator that crashes and is restarted plays a new episode in the place of the broken one.
+    A simulator that crashes and is restarted runs a new episode in the place of the broken one.
 
     Args:
         controller: Chooses the actions, in the environment's units.
@@ -130,7 +128,7 @@ class Round:
 
     def __init__(
         self,
-        controller: Baseline,
+        controller: BatchController,
         simulators: Simulators,
         *,
         max_steps: int,
@@ -149,14 +147,14 @@ class Round:
         self._finished = np.arange(simulators.count // self._agents) >= len(numbers)
         self._crashes = np.zeros(len(self._finished), np.int64)
         self._digests = [hashlib.blake2b(digest_size=8) for _ in numbers]
-        self._trajectory = Trajectory.of(simulators) if records else None
+        self._trajectory = Trajectory.empty(simulators) if records else None
         actions = simulators.actions
-        self._odometer = None if actions.choices else Odometer(actions, simulators.count, self._agents)
+        self._actuators = None if actions.choices else ActuatorStatistics(actions, simulators.count, self._agents)
         self._episodes: dict[int, PlayedEpisode] = {}
 
     @property
     def episodes(self) -> list[PlayedEpisode]:
-        """Those that have ended, in the order of their numbers."""
+        """The episodes that have ended, in the order of their numbers."""
         return [self._episodes[index] for index in sorted(self._episodes)]
 
     @property
@@ -206,8 +204,8 @@ class Round:
         self._controller.forget(step.over)
 
         self._digest(step.rewards)
-        if self._odometer and step.taken is not None:
-            self._odometer.note(step.taken, step.valid, step.over)
+        if self._actuators and step.taken is not None:
+            self._actuators.note(step.taken, step.valid, step.over)
         if self._trajectory and not self._finished[0]:
             self._trajectory.note(observations, acting, step)
         self._finish_episodes(step)
@@ -222,8 +220,8 @@ class Round:
         for episode in step.episodes:
             if not episode.broken:
                 self._finish(episode, cut=False)
-            elif self._odometer:
-                self._odometer.finish(episode.env_index)
+            elif self._actuators:
+                self._actuators.finish(episode.env_index)
         # A crash in an episode's first step leaves no episode, but it shows in the flags.
         has_crashed = (step.truncated & ~step.valid).reshape(-1, self._agents).any(1)
         self._crashes += has_crashed & ~self._finished
@@ -236,7 +234,7 @@ class Round:
 
     def _finish(self, episode: Episode, *, cut: bool) -> None:
         index = episode.env_index
-        # A vector that cannot pause plays on.
+        # A vector that cannot pause runs on.
         if self._finished[index]:
             return
         self._finished[index] = True
@@ -254,5 +252,36 @@ class Round:
             trajectory=trajectory,
             start=self._starts[index],
             digest=self._digests[index].digest(),
-            actuation=self._odometer.finish(index) if self._odometer else None,
+            actuation=self._actuators.finish(index) if self._actuators else None,
         )
+
+
+def run_joined_episode(
+    controller: BatchController,
+    simulators: Simulators,
+    observations: Array,
+    *,
+    seed: int,
+    max_steps: int,
+    should_continue: Callable[[], bool],
+) -> tuple[PlayedEpisode, Array] | None:
+    """Run the episode that a simulator of training has just begun. Raises what it and the controller raise.
+
+    Args:
+        controller: Chooses the actions, in the environment's units.
+        simulators: The one simulator.
+        observations: The episode's first observations.
+        seed: Seeds the controller's noise, and the reset after an episode that was cut.
+        max_steps: The steps after which the episode is cut.
+        should_continue: Is asked before each step.
+
+    Returns:
+        The episode and the first observations of the next, or None if it was not to continue.
+    """
+    round_ = Round(controller, simulators, max_steps=max_steps)
+    round_.join(observations, seed)
+    while should_continue():
+        step = round_.step()
+        for episode in round_.episodes:
+            return episode, simulators.reset(seed) if episode.cut else step.observations.copy()
+    return None

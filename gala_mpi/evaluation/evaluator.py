@@ -1,4 +1,4 @@
-"""The one evaluation: controllers play the same episodes in each of some cases.
+"""The one evaluation: controllers run the same episodes in each of some cases.
 
 `eval`, `evaluate` and --eval-every all use it. An operating condition or a disturbance is a case like the plain one.
 """
@@ -10,25 +10,28 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
 from gala_mpi.control.disturbances import Disturbance
 from gala_mpi.envs.environments import Step
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import refused
 from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.baselines import Baseline, Bools
 from gala_mpi.evaluation.deployed import make_controller
 from gala_mpi.evaluation.episodes import PlayedEpisode, Round, longest_episode, rounds, seeds
 from gala_mpi.evaluation.fresh_simulators import FreshSimulators
-from gala_mpi.evaluation.shares import Series, share_of
-from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.policies.player import BLOCK_SIZE
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.keywords import has_placeholder
 from gala_mpi.user_code import one_line
+
+if TYPE_CHECKING:
+    from gala_mpi.learning.policies.networks import Policy
 
 OPENING_STEPS = 3
 # Sums in another order, as of a parallel solver, do not make another episode.
@@ -41,7 +44,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Case:
-    """The circumstances in which all controllers play the same episodes.
+    """The circumstances in which all controllers run the same episodes.
 
     Attributes:
         environment: The settings of a rank's simulators. All cases must have the same spaces.
@@ -71,15 +74,15 @@ class Case:
 
 @dataclass
 class CaseResult:
-    """What a rank has played in one case: the `episodes` and the first of the `errors`, by the controllers' numbers."""
+    """What a rank has got in one case: the `episodes` and the first of the `errors`, by the controllers' numbers."""
 
     episodes: dict[int, list[PlayedEpisode]] = field(default_factory=dict)
     errors: dict[int, str] = field(default_factory=dict)
 
 
 def count_episodes(environment: EnvironmentConfig, wanted: int, *, acts_randomly: bool) -> int:
-    """Return the number of episodes to play: fewer than are `wanted` if further ones are known to repeat them."""
-    starts = None if acts_randomly else kind_of(environment).evaluation_starts
+    """Return the number of episodes to run: fewer than are `wanted` if further ones are known to repeat them."""
+    starts = None if acts_randomly else kind_of(environment).describe().evaluation_starts
     return min(wanted, starts or wanted)
 
 
@@ -87,10 +90,10 @@ class Monitor:
     """Follows an evaluation, to set deadlines or to report progress. This one does nothing."""
 
     def begin_case(self, case: Case, episodes: int) -> None:
-        """Note that this rank is about to play `episodes` of the case, those of all controllers together."""
+        """Note that this rank is about to run `episodes` of the case, those of all controllers together."""
 
     def end_round(self, episodes: int) -> None:
-        """Note that further `episodes` have been played."""
+        """Note that further `episodes` have ended."""
 
     def around_start(self) -> AbstractContextManager[object]:
         """Return the context in which simulators are made."""
@@ -101,13 +104,45 @@ class Monitor:
         return nullcontext()
 
 
+class Deadlines(Monitor):
+    """Ends the process if a simulator does not start, or does not answer, within `timeout_s`."""
+
+    def __init__(self, watchdog: Watchdog, timeout_s: float, setting: str = "--simulator-timeout-s") -> None:
+        self._watchdog = watchdog
+        self._timeout_s = timeout_s
+        self._setting = setting
+        self._prefix = ""
+
+    def begin_case(self, case: Case, episodes: int) -> None:
+        """Name the case in later messages."""
+        self._prefix = case.prefix
+
+    def around_start(self) -> AbstractContextManager[object]:
+        """Return the deadline for making simulators."""
+        limit_s = IMPORTS_WITHIN_S + self._timeout_s
+        message = f"a simulator has not started within {limit_s:g} s ({self._setting})"
+        return self._watchdog.limit(limit_s, message, renewed=True)
+
+    def around_call(self, steps: int) -> AbstractContextManager[object]:
+        """Return the deadline of a reset or a step."""
+        message = f"{self._prefix}a simulator: no answer within {self._timeout_s:g} s ({self._setting})"
+        return self._watchdog.limit(self._timeout_s, message, renewed=True)
+
+
+class _Series(NamedTuple):
+    """Some of a case's rounds, which the controller of this number runs in their order on new simulators."""
+
+    controller: int
+    rounds: list[range]
+
+
 class Evaluator:
-    """Plays controllers in cases, each controller on new simulators and with the same seeds.
+    """Runs controllers in cases, each controller on new simulators and with the same seeds.
 
     Args:
         simulators: Those of this rank. `close` frees them.
         seed: The same seed gives the same episodes.
-        monitor: Is told of all that takes time.
+        monitor: Follows all that takes time.
         greedy: Whether policies take their likeliest actions, as exported ones do.
         is_untried: Whether the environment has never been reset, so that a failure to begin is a ConfigError.
     """
@@ -125,18 +160,18 @@ class Evaluator:
 
     def evaluate(
         self,
-        controllers: Sequence[Policy | Baseline],
+        controllers: Sequence[Policy | BatchController],
         cases: Sequence[Case],
         *,
         rank: int = 0,
         ranks: int = 1,
         observers: Sequence[Observer] = (),
     ) -> dict[str, CaseResult]:
-        """Play this rank's share of each case, and return the results by the cases' labels.
+        """Run this rank's part of each case, and return the results by the cases' labels.
 
         Args:
             controllers: Policies and baselines. They get the stages that the settings name, such as a rate limit.
-            cases: They are played in this order.
+            cases: They run in this order.
             rank: This rank's number among those that share the cases.
             ranks: How many share them.
             observers: They follow the rounds of the first controller.
@@ -146,13 +181,13 @@ class Evaluator:
         """
         results = {}
         for case in cases:
-            share = self._share(case, len(controllers), rank, ranks)
-            self._monitor.begin_case(case, sum(len(numbers) for series in share for numbers in series.rounds))
+            assignment = self._assign(case, len(controllers), rank, ranks)
+            self._monitor.begin_case(case, sum(len(numbers) for series in assignment for numbers in series.rounds))
             result = results[case.label] = CaseResult()
-            for number, own_rounds in share:
+            for number, own_rounds in assignment:
                 self._renew(case)
                 try:
-                    episodes = self._play_series(controllers[number], case, own_rounds, () if number else observers)
+                    episodes = self._run_series(controllers[number], case, own_rounds, () if number else observers)
                 except Exception as error:
                     self._survive(case, error)
                     result.errors.setdefault(number, one_line(error))
@@ -173,7 +208,7 @@ class Evaluator:
         self.simulators.current.transcriber = None
         again = _Opening(opening.case, opening.numbers, len(opening.actions))
         shortened = replace(opening.case, max_steps=len(opening.actions), records=False)
-        self._play_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
+        self._run_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
         if self.simulators.current.restarts.events or again.is_like(opening):
             return
         state = "that its reset does not restore" if self.simulators.kept else "outside its instance"
@@ -188,12 +223,23 @@ class Evaluator:
         """Free the simulators, unless that is done."""
         self.simulators.close()
 
-    def _share(self, case: Case, controllers: int, rank: int, ranks: int) -> list[Series]:
+    def _assign(self, case: Case, controllers: int, rank: int, ranks: int) -> list[_Series]:
+        """Deal the rounds into series, and return those of `rank`. Rank 0 begins with the first controller's first.
+
+        All controllers get the same series, so an episode meets the same history under each, on whichever rank.
+        """
         environment = case.environment
+        # Full rounds come first, as they may alternate with short ones.
+        ordered = sorted(rounds(case.episodes, environment.simulators), key=len, reverse=True)
         arguments = (*environment.env_kwargs, *kind_of(environment).conditions()[0].changes)
-        knows_instance = self.simulators.current.chain.knows_instance or any(map(has_placeholder, arguments))
-        all_rounds = rounds(case.episodes, environment.simulators)
-        return share_of(all_rounds, controllers, rank, ranks, same_rank=knows_instance)
+        if self.simulators.current.chain.knows_instance or any(map(has_placeholder, arguments)):
+            # Its index may change a simulator's episodes, and two that run at once cannot share one, as it may name a
+            # port. So all controllers run a series on the same rank.
+            return [_Series(number, ordered[rank::ranks]) for number in range(controllers) if rank < len(ordered)]
+        # The fewest that the ranks can share equally, since each one starts simulators.
+        count = min(ranks // math.gcd(ranks, controllers), len(ordered))
+        every = [_Series(number, ordered[first::count]) for first in range(count) for number in range(controllers)]
+        return every[rank::ranks]
 
     def _renew(self, case: Case) -> None:
         try:
@@ -205,17 +251,17 @@ class Evaluator:
             raise UsageError(f"{case.prefix}{error}") from error
 
     def _survive(self, case: Case, error: Exception) -> None:
-        """Prepare to go on after the error, or raise it."""
+        """Prepare to continue after the error, or raise it."""
         if not case.survives_errors:
             raise error
-        if not kind_of(case.environment).can_be_remade:
+        if not kind_of(case.environment).traits.can_be_remade:
             log.warning("%san episode fails, and the simulator cannot be made again", case.prefix)
             raise error
         log.warning("%s%s", case.prefix, one_line(error))
         self.simulators.has_failed = True
 
-    def _play_series(
-        self, source: Policy | Baseline, case: Case, own_rounds: Sequence[range], observers: Sequence[Observer]
+    def _run_series(
+        self, source: Policy | BatchController, case: Case, own_rounds: Sequence[range], observers: Sequence[Observer]
     ) -> list[PlayedEpisode]:
         kind = kind_of(case.environment)
         simulators = self.simulators.current
@@ -229,23 +275,23 @@ class Evaluator:
         )
         episodes = []
         for numbers in own_rounds:
-            if self._opening is None and not kind.resets_exactly:
+            if self._opening is None and not kind.traits.resets_exactly:
                 self._opening = _Opening(case, numbers, math.inf if self.simulators.kept else OPENING_STEPS)
-                played = self._play_round(controller, case, numbers, [*observers, self._opening.observe])
+                ended = self._run_round(controller, case, numbers, [*observers, self._opening.observe])
                 self._can_replay = not simulators.restarts.events
             else:
-                played = self._play_round(controller, case, numbers, observers)
-            episodes += [self._repeat(controller, case, one) if one.crashes else one for one in played]
+                ended = self._run_round(controller, case, numbers, observers)
+            episodes += [self._repeat(controller, case, one) if one.crashes else one for one in ended]
             self._monitor.end_round(len(numbers))
-        return [replace(one, failed=one.failed or kind.has_failed(one.values)) for one in episodes]
+        return [replace(one, failed=one.failed or kind.traits.has_failed(one.values)) for one in episodes]
 
-    def _repeat(self, controller: Baseline, case: Case, crashed: PlayedEpisode) -> PlayedEpisode:
-        """Play the seed of a crashed episode again. A second crash is no accident, so it counts as a failure."""
-        (again,) = self._play_round(controller, case, range(crashed.number, crashed.number + 1), ())
+    def _repeat(self, controller: BatchController, case: Case, crashed: PlayedEpisode) -> PlayedEpisode:
+        """Run the seed of a crashed episode again. A second crash is no accident, so it counts as a failure."""
+        (again,) = self._run_round(controller, case, range(crashed.number, crashed.number + 1), ())
         return replace(again, crashes=crashed.crashes + again.crashes, failed=again.crashes > 0)
 
-    def _play_round(
-        self, controller: Baseline, case: Case, numbers: range, observers: Sequence[Observer]
+    def _run_round(
+        self, controller: BatchController, case: Case, numbers: range, observers: Sequence[Observer]
     ) -> list[PlayedEpisode]:
         simulators = self.simulators.current
         round_ = Round(
@@ -270,14 +316,14 @@ class Evaluator:
         """Derive the seeds of an episode's simulator, and of the noise in its block."""
         block, place = divmod(number, BLOCK_SIZE)
         first_seed, noise_seed = seeds(self._seed, block)
-        if kind_of(case.environment).evaluation_starts:
+        if kind_of(case.environment).describe().evaluation_starts:
             # Such starts are taken in turn, so the seeds must be consecutive across blocks too.
             return seeds(self._seed, 0)[0] + number, noise_seed
         return first_seed + place, noise_seed
 
 
 class _Opening:
-    """Of the first round: the actions and rewards of up to `most_steps`, and the observations of the first few."""
+    """Records the first round: the actions and rewards of up to `most_steps`, and the first few observations."""
 
     def __init__(self, case: Case, numbers: range, most_steps: float) -> None:
         self.case = case
@@ -302,7 +348,7 @@ class _Opening:
         )
 
 
-class _Replay(Baseline):
+class _Replay(BatchController):
     """Takes the actions of some steps again. It keeps to the last, should a restart prolong the episode."""
 
     def __init__(self, actions: list[Array]) -> None:

@@ -1,7 +1,7 @@
-"""New simulators for each policy or baseline that is compared, so that none inherits what another has left. Local.
+"""New simulators for each policy or baseline that is compared, so that none inherits what another has left.
 
 A `reset` often restores less than the whole state: a solver's time runs on, or a generator with a seed of its own.
-So each player gets new instances with the same indices and seeds, and plays the same rounds on them in the same order.
+So each controller gets new instances with the same indices and seeds, and runs the same rounds on them in order.
 The old ones close first: a process never holds more instances than it was told to.
 """
 
@@ -28,7 +28,7 @@ class FreshSimulators:
         own_process: The model may allow only one instance in a process, so each gets a worker if that can be.
 
     Attributes:
-        current: The simulators that play now.
+        current: The simulators in use now.
         has_failed: Set it after an error: `renew` then replaces even those that are `kept`.
         no_worker: Why a model that was to have its own process is in this one; empty otherwise.
     """
@@ -56,7 +56,7 @@ class FreshSimulators:
         self._find_masks = find_masks
         self._isolated = isolated
         self._kind = kind_of(config)
-        self.kept = kept or self._kind.resets_exactly or not self._kind.can_be_remade
+        self.kept = kept or self._kind.traits.resets_exactly or not self._kind.traits.can_be_remade
         self._used = False
         self.has_failed = False
         seed_at_start(*stream)
@@ -64,10 +64,10 @@ class FreshSimulators:
         # A module that seeds or draws does so only at its first import.
         self._restore_generators = save_globals()
         self.no_worker = ""
-        needs_worker = own_process and not config.workers and self._kind.may_share_state
+        needs_worker = own_process and not config.workers and self._kind.describe().may_share_state
         self.current = self._make_in_worker() if needs_worker else self._make()
         shares_workers = 0 < config.workers < config.simulators and not self._isolated
-        if isolated is None and shares_workers and self._kind.may_share_state and not self.kept:
+        if isolated is None and shares_workers and self._kind.describe().may_share_state and not self.kept:
             # The trial for shared state has stepped in these workers, which later controllers will not find.
             self._remake(config)
 
@@ -91,8 +91,8 @@ class FreshSimulators:
         config = self._config
         if self.kept:
             self.no_worker = "it cannot leave the process"
-        elif self._kind.obstacle_to_workers:
-            self.no_worker = self._kind.obstacle_to_workers
+        elif self._kind.describe().obstacle_to_workers:
+            self.no_worker = self._kind.describe().obstacle_to_workers
         else:
             self._config = replace(config, workers=1)
             try:

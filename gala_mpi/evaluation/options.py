@@ -1,4 +1,4 @@
-"""Which run it is, and what may be said anew about its environment. Local."""
+"""Which run it is, and what may be said anew about its environment."""
 
 from __future__ import annotations
 
@@ -8,19 +8,15 @@ import shlex
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from gala_mpi.envs.kinds.registry import canonical_name, kind_of
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.runs.run_folder import trained_config
-from gala_mpi.runs.spaces_file import read_spaces
 from gala_mpi.settings import EnvironmentConfig, Repeated, TrainConfig
 from gala_mpi.settings.action_changes import changes_in_words, same_changes
 from gala_mpi.settings.keywords import merged_keywords
 from gala_mpi.settings.marks import Positional
 from gala_mpi.user_code import provided
-
-if TYPE_CHECKING:
-    from gala_mpi.envs.kinds.kind import Kind
 
 RUN = "RUN"
 # Callables that a run got from Python, and that another process cannot import by their stored names.
@@ -30,12 +26,12 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class RunOptions:
-    """What every command on a run's policies can be told."""
+    """The options of every command on a run's policies."""
 
     run: Positional[Path]
     """Folder of the run. It may still be training."""
     env: str | None = None
-    """Gymnasium id to play; by default that of the run. It must have the same observations and actions. If the run uses
+    """Gymnasium id to use; by default that of the run. It must have the same observations and actions. If the run uses
     code of yours, repeat the option that names it: for safety, only the command line can import code."""
     env_kwargs: Repeated = ()
     """An argument for the environment, as key=value. Repeat the option for each. The run's other arguments stay, unless
@@ -63,14 +59,18 @@ class RunOptions:
 def configuration(
     options: RunOptions, *, keywords: bool = False, environment: bool = True, controller: bool = True
 ) -> TrainConfig:
-    """The run's configuration, with the code that the options name. Raises ConfigError if it would run any other.
+    """Read the run's configuration, with the code that the options name. Raises ConfigError if it would run any other.
 
-    `keywords`: the options are the arguments of a Python call. `environment`: whether the run's environment is to be
-    made again; if not, its code is not asked for, and only `options.env` may be made.
-    `controller`: whether its base controller is to run.
+    Args:
+        options: The run, and what the caller says of its code.
+        keywords: Whether the options are the arguments of a Python call, which changes the hints in errors.
+        environment: Whether the run's environment is to be made again. If not, its code is not asked for, and only
+            `options.env` may be made.
+        controller: Whether its base controller is to run.
     """
     config = trained_config(options.run, RUN)
-    trained, network = config.environment, config.policy.network
+    trained = config.environment
+    network = config.policy.network
     if options.network not in (None, network):
         if not _stands_for(str(options.network), network):
             raise ConfigError("network", options.network, f"{network}, by which the run was trained")
@@ -87,37 +87,31 @@ def configuration(
     named |= set() if environment else {"--env"}
     named |= set() if controller else {"--base-controller"}
     if unasked := [(option, value) for option, value in config.code if option not in named]:
-        raise ConfigError.because(RUN, f"{options.run} uses your own code; {_remedy(unasked, keywords)}")
+        raise ConfigError.because(RUN, f"{options.run} uses your own code; {_permission_hint(unasked, keywords)}")
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
     if environment:
-        _kind_of(config.environment).warn_of_changes(options.run, trained)
+        if changes := kind_of(config.environment).stored_in(options.run).describe_changes(trained):
+            log.warning("%s", changes)
         config = replace(config, environment=_with_own_limit(config.environment))
     return config
 
 
-def _with_own_limit(played: EnvironmentConfig) -> EnvironmentConfig:
-    """With the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
-    trained = played.max_action_change
-    declared = _kind_of(replace(played, max_action_change=(), initial_action=())).limit_settings()
+def _with_own_limit(environment: EnvironmentConfig) -> EnvironmentConfig:
+    """Add the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
+    trained = environment.max_action_change
+    declared = kind_of(replace(environment, max_action_change=(), initial_action=())).limit_settings()
     if declared and not trained:
-        remedy = "leave it out there, or train a policy under it"
-        raise ConfigError.because("env", f"{played.env} has a rate limit, but the run was trained without; {remedy}")
+        hint = "leave it out there, or train a policy under it"
+        raise ConfigError.because("env", f"{environment.env} has a rate limit, but the run was trained without; {hint}")
     if declared and not same_changes(trained, changes := declared["max_action_change"]):
-        allowed = f"{played.env} allows changes of {changes_in_words(changes)} in a period"
-        fault = f"{allowed}, but the run was trained with {changes_in_words(trained)}"
-        raise ConfigError.because("env", f"{fault}; restore its [max_rates], or train a policy under the new ones")
-    return replace(played, **_kind_of(played).limit_settings())
-
-
-def _kind_of(environment: EnvironmentConfig) -> Kind:
-    # It imports Gymnasium, which takes a while.
-    from gala_mpi.envs.kinds.registry import kind_of
-
-    return kind_of(environment)
+        allowed = f"{environment.env} allows changes of {changes_in_words(changes)} in a period"
+        cause = f"{allowed}, but the run was trained with {changes_in_words(trained)}"
+        raise ConfigError.because("env", f"{cause}; restore its [max_rates], or train a policy under the new ones")
+    return replace(environment, **kind_of(environment).limit_settings())
 
 
 def _stands_for(given: str, stored: str) -> bool:
-    """Whether the caller's name may mean the code that the run has stored under another. Imports nothing."""
+    """Return whether the caller's name may mean the code that the run has stored under another. Imports nothing."""
     if given == stored or ":" not in given or ":" not in stored:
         return given == stored
     module, _, name = stored.partition(":")
@@ -130,21 +124,22 @@ def _stands_for(given: str, stored: str) -> bool:
 
 
 def _renamed(trained: tuple[str, ...], given: tuple[str, ...]) -> tuple[str, ...]:
-    """The run's wrappers, by the names that the caller has for them."""
-    free, found = [name for name in given if name not in trained], []
+    """List the run's wrappers by the names that the caller has for them."""
+    free = [name for name in given if name not in trained]
+    renamed = []
     for old in trained:
         fitting = [new for new in free if old not in given and _stands_for(new, old)]
         namesakes = [new for new in fitting if new.partition(":")[2] == old.partition(":")[2]]
-        found.append((namesakes or fitting or [old])[0])
+        renamed.append((namesakes or fitting or [old])[0])
         if fitting:
-            free.remove(found[-1])
-    return tuple(found)
+            free.remove(renamed[-1])
+    return tuple(renamed)
 
 
 def _environment(options: RunOptions, trained: EnvironmentConfig) -> EnvironmentConfig:
     env = options.env or trained.env
     if env != trained.env and not options.wrapper:
-        env = _kind_of(trained).canonical_name(env)
+        env = canonical_name(env, trained.env)
     same = _stands_for(env, trained.env)
     if not same and provided(env) and trained.env_kwargs and not options.env_kwargs:
         log.warning("%s is not the run's %s, so it does not get %s", env, trained.env, ", ".join(trained.keywords))
@@ -162,7 +157,7 @@ def _environment(options: RunOptions, trained: EnvironmentConfig) -> Environment
     )
 
 
-def _remedy(unasked: list[tuple[str, str]], keywords: bool) -> str:
+def _permission_hint(unasked: list[tuple[str, str]], keywords: bool) -> str:
     if keywords:
         names = {"--import": "import_", "--env-command": "env_command", "--base-controller": "base_controller"}
         return "pass " + ", ".join(f"{names.get(option, option[2:])}= ({value})" for option, value in unasked)
@@ -171,8 +166,3 @@ def _remedy(unasked: list[tuple[str, str]], keywords: bool) -> str:
             return f"it got {value} from Python, so put that into a module and add {option} module:name"
     flags = " ".join(f"{option} {shlex.quote(value)}" for option, value in unasked)
     return f"add {flags} to allow {'it to run' if '--env-command' in dict(unasked) else 'the import'}"
-
-
-def stored_layout(options: RunOptions) -> dict[str, list[str]] | None:
-    """The run's layout of observations and actions, if it has stored one. Raises UsageError."""
-    return read_spaces(options.run)

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi.control.baselines import parse_constant
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.baseline_names import constant_of
 from gala_mpi.evaluation.choice import BEST_ONE, MEAN, choose, current_comparisons
 from gala_mpi.evaluation.stored_policies import list_best, list_members, none_usable, read_newest, read_usable
 from gala_mpi.gossip.moments import NONE, Moments, merge
@@ -25,7 +25,8 @@ from gala_mpi.runs.stress_tests import DEFEATS
 from gala_mpi.settings import TrainConfig
 from gala_mpi.units import count_of
 
-AUTO, MEMBERS = "auto", "members"
+AUTO = "auto"
+MEMBERS = "members"
 ALLOWED = f"{MEAN}, {BEST_ONE}, {MEMBERS}, or the number of a rank"
 # Checkpoints that lie so near to each other are of the same time.
 TOGETHER_S = 30.0
@@ -52,6 +53,14 @@ class Learned:
     is_trained: bool = True
     reason: str = ""
 
+    @classmethod
+    def from_tensors(cls, stored: Tensors, name: str = "the policy", update: int = 0) -> Learned:
+        """Take the policy out of the tensors of a checkpoint."""
+        tensors = {key.removeprefix(PARAMETERS): value for key, value in stored.items() if key.startswith(PARAMETERS)}
+        # An off-policy learner counts updates before its first gradient step. Format 1 has no counts of such steps.
+        counts = [int(value) for key, value in stored.items() if key.endswith(".steps") and not value.shape]
+        return cls(name, update, tensors, stored.get(MOMENTS, NONE), is_trained=any(counts or [update]))
+
 
 def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
     """Read the policies of these names: `mean`, `best`, `members` (each rank's), or a rank's number.
@@ -65,13 +74,13 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
             choice = choose(run)
             policies += [replace(one, reason=choice.reason) for one in find(run, [choice.policy], config)]
         elif name == MEAN:
-            policies.append(_mean(run, members))
+            policies.append(_read_mean(run, members))
         elif name == BEST_ONE:
-            policies.append(_best(run, members))
+            policies.append(_read_best(run, members))
         elif name == MEMBERS:
-            policies += [_learned(f"rank {one.facts.rank}", one) for one in _newest_of(run, members)]
+            policies += [_learned(f"rank {one.facts.rank}", one) for one in _read_each_newest(run, members)]
         else:
-            policies.append(_of_rank(run, name))
+            policies.append(_read_rank(run, name))
     return [replace(one, is_trained=True) for one in policies] if config.run.init_from else policies
 
 
@@ -95,19 +104,19 @@ def refuse_unfit(run: Path, learned: Learned) -> None:
 
 
 def newest_checkpoint(run: Path) -> Checkpoint:
-    """The newest checkpoint of the first rank that has one. Raises ConfigError if there is none."""
-    return next(_newest_of(run, list_members(run)))
+    """Read the newest checkpoint of the first rank that has one. Raises ConfigError if there is none."""
+    return next(_read_each_newest(run, list_members(run)))
 
 
 def _is_no_control(baseline: str) -> bool:
     try:
-        numbers = constant_of(baseline)
+        numbers = parse_constant(baseline)
     except ConfigError:
         return False
     return numbers is not None and not any(numbers)
 
 
-def _of_rank(run: Path, name: str) -> Learned:
+def _read_rank(run: Path, name: str) -> Learned:
     ranks = ranks_with_checkpoints(run)
     if not name.isdecimal() or int(name) not in ranks:
         raise ConfigError("policy", name, f"{ALLOWED} from 0 to {ranks[-1]}")
@@ -117,14 +126,15 @@ def _of_rank(run: Path, name: str) -> Learned:
     return _learned(f"rank {name}", checkpoint)
 
 
-def _mean(run: Path, members: list[Facts]) -> Learned:
-    """The mean of the ranks' newest parameters, in float64 until the end, and their statistics together.
+def _read_mean(run: Path, members: list[Facts]) -> Learned:
+    """Average the ranks' newest parameters, in float64 until the end, and merge their statistics.
 
     Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
     So are those that have stored no update yet. A rank that has merely finished sooner stays in: with slow steps, the
     last rollouts end minutes apart.
     """
-    newest_s, segment = max(one.time_s for one in members), max(one.segment for one in members)
+    newest_s = max(one.time_s for one in members)
+    segment = max(one.segment for one in members)
     together = [
         one for one in members if one.time_s >= newest_s - TOGETHER_S or (one.segment == segment and is_final(run, one))
     ]
@@ -132,7 +142,7 @@ def _mean(run: Path, members: list[Facts]) -> Learned:
     sums: dict[str, npt.NDArray[np.float64]] = {}
     parts: list[Learned] = []
     # One at a time: there may be many.
-    for checkpoint in _newest_of(run, together):
+    for checkpoint in _read_each_newest(run, together):
         one = _learned(f"rank {checkpoint.facts.rank}", checkpoint)
         for name, value in one.tensors.items():
             sums[name] = sums.get(name, 0.0) + value.astype(np.float64)
@@ -147,8 +157,8 @@ def _mean(run: Path, members: list[Facts]) -> Learned:
     )
 
 
-def _best(run: Path, members: list[Facts]) -> Learned:
-    """The policy of the best mean return while it was trained, over all ranks."""
+def _read_best(run: Path, members: list[Facts]) -> Learned:
+    """Read the policy that had the best mean return in training, over all ranks."""
     for path, _ in list_best(run, members):
         if (checkpoint := read_usable(run, path)) is not None:
             return _learned(f"{BEST_ONE} (rank {checkpoint.facts.rank})", checkpoint)
@@ -158,22 +168,17 @@ def _best(run: Path, members: list[Facts]) -> Learned:
 
 
 def _learned(name: str, checkpoint: Checkpoint) -> Learned:
-    stored = checkpoint.tensors
-    tensors = {key.removeprefix(PARAMETERS): value for key, value in stored.items() if key.startswith(PARAMETERS)}
-    # An off-policy learner counts updates before its first gradient step. Format 1 has no counts of such steps.
-    counts = [int(value) for key, value in stored.items() if key.endswith(".steps") and not value.shape]
-    is_trained = any(counts or [checkpoint.facts.update])
-    return Learned(name, checkpoint.facts.update, tensors, stored.get(MOMENTS, NONE), is_trained)
+    return Learned.from_tensors(checkpoint.tensors, name, checkpoint.facts.update)
 
 
-def _newest_of(run: Path, members: Sequence[Facts]) -> Iterator[Checkpoint]:
-    """The newest checkpoint of each of these ranks. Raises ConfigError if there is none."""
-    found = 0
+def _read_each_newest(run: Path, members: Sequence[Facts]) -> Iterator[Checkpoint]:
+    """Read the newest checkpoint of each of these ranks. Raises ConfigError if there is none."""
+    usable = 0
     for rank in (one.rank for one in members):
         if (checkpoint := read_newest(run, rank)) is None:
             log.warning("rank %d has no checkpoint that can be used: it is left out", rank)
             continue
-        found += 1
+        usable += 1
         yield checkpoint
-    if not found:
+    if not usable:
         raise none_usable(run)

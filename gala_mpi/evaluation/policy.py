@@ -10,6 +10,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from gala_mpi.control.controller_digests import digest_controller, edited_parts
+from gala_mpi.control.controllers import BASE_SETTING, BLOCK_SIZE, BatchController
 from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
@@ -17,47 +19,93 @@ from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.named_spaces import named
 from gala_mpi.envs.space_json import spaces_from
-from gala_mpi.envs.spaces import Actions, Observations, SpaceError
-from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.options import RunOptions, stored_layout
+from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError
+from gala_mpi.envs.steps import Bools
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.evaluation.options import RunOptions
 from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.files import first_line
+from gala_mpi.learning.algorithms.base import algorithm_class
 from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
 from gala_mpi.learning.policies.model import AUXILIARY
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import Policy, drawn_by
 from gala_mpi.learning.policies.normalisation import reward_columns
 from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
-from gala_mpi.learning.policies.player import BLOCK_SIZE
+from gala_mpi.learning.policies.player import Player
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.runs.checkpoint import ranks_with_checkpoints
+from gala_mpi.runs.controller_file import CONTROLLER_FILE, read_digests
 from gala_mpi.runs.signals import read_signals, unreadable
-from gala_mpi.runs.spaces_file import SPACES_FILE, read_description
+from gala_mpi.runs.spaces_file import SPACES_FILE, read_description, read_spaces
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import spec_for
 
 # Keeps the seeds of instances apart from those of training, which may come from the same number.
 SPAWN_KEY = (0xE7A1,)
+MOST_EDITS_NAMED = 3
 log = logging.getLogger(__name__)
 
 
-def site_of(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -> Site:
-    """The identity of simulators that play a run's policy, after `before` others. Their folders are temporary.
+class NetworkController(BatchController):
+    """A policy's network, which takes the inputs that its stages give, and answers with decoded `actions`."""
 
-    The run may still be training and evaluating, so their indices follow all of its own.
+    def __init__(self, policy: Policy, actions: Actions, *, agents: int, greedy: bool) -> None:
+        self._policy = policy
+        self._actions = actions
+        self._agents = agents
+        self._greedy = greedy
+
+    def begin(self, seed: int, rows: range) -> None:
+        """Start an episode in each row, with the noise of these places in a block."""
+        episodes = len(rows) // self._agents
+        first = rows.start // self._agents
+        self._player = Player(self._policy, episodes, seed, greedy=self._greedy, first=first, agents=self._agents)
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        """Choose the actions of all rows."""
+        return self._actions.decode(self._player.act(observations))
+
+    def forget(self, rows: Bools) -> None:
+        """Clear the recurrent state of these rows (N,)."""
+        self._player.forget(rows)
+
+
+def check_unedited(run: Path, name: str) -> dict[str, str]:
+    """Return the digests of the base controller `name`, if it is the one that the run has trained with.
+
+    Raises ConfigError if it is not or cannot be made, and UsageError if the run's record cannot be read.
+    """
+    if edited := edited_parts(read_digests(run), name):
+        parts = ", ".join(edited[:MOST_EDITS_NAMED]) + (", ..." if len(edited) > MOST_EDITS_NAMED else "")
+        raise ConfigError.because(
+            BASE_SETTING,
+            f"{name} has changed since the run last trained ({parts}), but the policy has learned to correct the old "
+            f"one; restore it, or train a new run; if it acts exactly as before, delete {run / CONTROLLER_FILE}",
+        )
+    return digest_controller(name)
+
+
+def place_simulators(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -> Site:
+    """Give an evaluation's simulators their indices and seeds. Their folders are temporary.
+
+    Args:
+        run: The run, if any. It may still be training and evaluating, so the indices follow all of its own.
+        config: Its settings.
+        seed: The evaluation's seed.
+        before: The number of the evaluation's simulators on lower ranks.
     """
     ranks = max(ranks_with_checkpoints(run), default=0) + 1 if run else 0
-    taken = ranks * (config.environment.simulators + BLOCK_SIZE)
+    used = ranks * (config.environment.simulators + BLOCK_SIZE)
     first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
-    return Site(first=taken + before, seed=first_seed + before, evaluation=True)
+    return Site(first=used + before, seed=first_seed + before, evaluation=True)
 
 
 def stored_spaces(run: Path, config: TrainConfig) -> tuple[Observations, Actions]:
-    """The spaces of a run that has stored them, without masks, and with their signals. Raises UsageError."""
+    """Read the spaces of a run that has stored them, without masks, and with their signals. Raises UsageError."""
     try:
-        seen, taken = spaces_from(read_description(run))
-        observations = Observations.of(seen)
-        actions = Actions.of(taken, scaled=config.environment.scale_actions)
+        observation_space, action_space = spaces_from(read_description(run))
+        observations = Observations.of(observation_space)
+        actions = Actions.of(action_space, scaled=config.environment.scale_actions)
     except ValueError as error:
         raise UsageError(f"{run / SPACES_FILE} cannot be read: {first_line(error)}") from error
     return with_stored_signals(run, observations, actions)
@@ -72,9 +120,13 @@ def with_stored_signals(run: Path, observations: Observations, actions: Actions)
 
 
 def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulators, bool]:
-    """One simulator, for its spaces in the run's layout; and whether its own order differs. Raises UsageError."""
-    layout, single = stored_layout(options), replace(config.environment, simulators=1, simulator_groups=1, workers=0)
-    site = site_of(options.run, config, config.run.seed)
+    """Make and close one simulator, for its spaces in the run's layout. Raises UsageError.
+
+    Returns it, and whether its own order of observations differs from that layout.
+    """
+    layout = read_spaces(options.run)
+    single = replace(config.environment, simulators=1, simulator_groups=1, workers=0)
+    site = place_simulators(options.run, config, config.run.seed)
     with contextlib.closing(make_simulators(single, 1, stream=(config.run.seed, 0), site=site)) as simulators:
         own_order = simulators.observations.contents
         for warning in as_trained(simulators, config, layout):
@@ -83,7 +135,7 @@ def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulato
 
 
 def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | None) -> list[str]:
-    """Give the simulators the run's `layout`; returns warnings on what differs from training. Raises ConfigError."""
+    """Give the simulators the run's `layout`, and return warnings on what differs. Raises ConfigError."""
     warnings = [] if layout is None else adopt(simulators, config.environment, layout, "the run")
     warnings += simulators.chain.warnings
     if is_user_module(config.policy.network):
@@ -96,14 +148,20 @@ def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | Non
 
 def _actor(config: TrainConfig, observations: Observations, actions: Actions) -> Policy:
     spaces = policy_spaces(config.environment, observations, actions)
-    return spec_for(config.learner.algorithm).make_actor(config, *spaces, drawn_by(config.run.seed))
+    return algorithm_class(config.learner.algorithm).make_actor(config, *spaces, drawn_by(config.run.seed))
 
 
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:
-    """The policy, on the CPU, without gradients; it takes observations as the environment gives them.
+    """Rebuild a policy on the CPU, without gradients. It normalises its observations by itself.
 
-    Under a base controller or with a history it has the `policy_spaces` of these.
-    Raises UsageError if the parameters are not those of this environment.
+    Args:
+        config: The run's settings.
+        observations: The environment's observations. The policy has the `policy_spaces` of these and the actions.
+        actions: The environment's actions.
+        learned: Its parameters.
+
+    Raises:
+        UsageError: The parameters are not those of this environment.
     """
     # An environment may have set another.
     torch.set_default_dtype(torch.float32)
@@ -112,9 +170,9 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     for name, parameter in policy.requires_grad_(False).named_parameters():
         values = learned.tensors.get(name)
         if values is None or values.shape != tuple(parameter.shape):
-            found = "missing" if values is None else f"of shape {values.shape}"
+            stored = "missing" if values is None else f"of shape {values.shape}"
             raise UsageError(
-                f"{learned.name}: {name} is {found}, not {tuple(parameter.shape)}; the run was trained on other "
+                f"{learned.name}: {name} is {stored}, not {tuple(parameter.shape)}; the run was trained on other "
                 "observations or actions than this environment has"
             )
         parameter.copy_(torch.from_numpy(values))
@@ -136,10 +194,11 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
 
 def _see_frames_as_trained(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
     """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
-    learner, pixels = config.learner, pixels_of(config.environment, observations)
+    learner = config.learner
+    pixels = pixels_of(config.environment, observations)
     first = len(observations.numbers) * learner.normalise_observations
     first += reward_columns(learner.normalise_rewards, learner.centre_rewards)
-    if learned.moments.shape[1] != first + pixels + spec_for(learner.algorithm).statistics(learner, policy):
+    if learned.moments.shape[1] != first + pixels + algorithm_class(learner.algorithm).count_statistics(config, policy):
         raise UsageError(
             f"{learned.name}: its statistics do not fit {config.environment.env}; --normalise-frames acts on ids that "
             "begin with ALE/, and on no others"

@@ -1,21 +1,30 @@
-"""Which policies an evaluation plays, and by which rules. Local; imports no torch, so errors come at once."""
+"""What an evaluation is to do: its options, policies and operating conditions. No torch, so errors come at once."""
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import Path
 
+from gala_mpi.control.baselines import RANDOM, parse_constant
+from gala_mpi.envs.conditions import in_condition
+from gala_mpi.envs.kinds.registry import kind_of, other_kinds
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.evaluation.baseline_names import constant_of, label
-from gala_mpi.evaluation.options import RUN, RunOptions, configuration, stored_layout
+from gala_mpi.evaluation.evaluator import count_episodes
+from gala_mpi.evaluation.options import RUN, RunOptions, configuration
 from gala_mpi.evaluation.parameters import AUTO, Learned, find
 from gala_mpi.runs.comparisons import checkpoints_mark
 from gala_mpi.runs.private_values import Redactor
+from gala_mpi.runs.run_folder import trained_config
+from gala_mpi.runs.spaces_file import read_spaces
 from gala_mpi.settings import EnvironmentConfig, Repeated, TrainConfig
-from gala_mpi.settings.conditions import Condition
+from gala_mpi.settings.conditions import Condition, combined, parse_conditions
 from gala_mpi.settings.environment import check_named_once
 from gala_mpi.settings.marks import Positional
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -23,7 +32,7 @@ class PlayOptions(RunOptions):
     """The policies to evaluate, and the protocol."""
 
     run: Positional[Path | None] = None  # type: ignore[assignment]
-    """Folder of the run. It may still be training. Without one, the baselines play on --env or --env-command."""
+    """Folder of the run. It may still be training. Without one, the baselines run on --env or --env-command."""
     policy: tuple[str, ...] = ("auto",)
     """mean: the mean of all ranks' newest policies; best: the best by mean return in training; members: each rank's; or
     ranks by their numbers. Several are compared, on the same episodes. auto: the run's policy, which is the
@@ -33,7 +42,7 @@ class PlayOptions(RunOptions):
     such as 50 or 0.5,-1, or a controller as module:function. Repeat the option for each. The run's report shows the
     result."""
     episodes: int = 30
-    """Episodes for each policy. An OpenFOAM case plays each of its snapshots only once."""
+    """Episodes for each policy. An OpenFOAM case uses each of its snapshots only once."""
     greedy: bool = True
     """Take the likeliest action each time, as an exported policy does. --no-greedy samples it, as in training."""
     seed: int = 1
@@ -56,10 +65,10 @@ class PlayOptions(RunOptions):
     record_transitions: Path | None = None
     """Store every transition in this new folder, for --replay-from or as a dataset."""
     condition: Repeated = ()
-    """Play only this operating condition: the name of one of the run or its task file, or NAME:key=value. Repeat the
-    option for several. By default all are played. The first gives the main table, the files and the stress test."""
+    """Use only this operating condition: the name of one of the run or its task file, or NAME:key=value. Repeat the
+    option for several. By default all are evaluated. The first gives the main table, the files and the stress test."""
     unseen_condition: Repeated = ()
-    """Play this condition too, as NAME:key=value. Repeat the option for each key and each condition."""
+    """Evaluate this condition too, as NAME:key=value. Repeat the option for each key and each condition."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -80,7 +89,7 @@ class PlayOptions(RunOptions):
             raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
         object.__setattr__(self, "baseline", tuple(dict.fromkeys(self.baseline)))
         for name in self.baseline:
-            constant_of(name)
+            parse_constant(name)
         if self.run is None:
             self._check_without_run()
 
@@ -98,21 +107,33 @@ class PlayOptions(RunOptions):
 
 @dataclass(frozen=True)
 class Job:
-    """What all ranks know."""
+    """What all ranks of an evaluation know.
+
+    Attributes:
+        options: What the caller has asked for.
+        config: The run's settings under this evaluation's rules. Its simulators have the first condition.
+        policies: The policies to evaluate. There are none without a run.
+        conditions: The operating conditions.
+        layout: The run's layout of observations and actions, if it has stored one.
+        checkpoints: The run's `checkpoints_mark` from before its policies were read.
+    """
 
     options: PlayOptions
     config: TrainConfig
     policies: list[Learned]
+    conditions: tuple[Condition, ...]
     layout: dict[str, list[str]] | None = None
     checkpoints: str = ""
-    """The run's `checkpoints_mark` from before its policies were read."""
-    conditions: tuple[Condition, ...] = ()
-    """The operating conditions to play. The simulators of `config` have the first."""
 
     @property
-    def players(self) -> list[str]:
-        """The names of the policies, and then of the baselines."""
-        return [*(one.name for one in self.policies), *map(label, self.options.baseline)]
+    def controller_names(self) -> list[str]:
+        """What tables call the policies, and then the baselines."""
+        return [*(policy.name for policy in self.policies), *(f"baseline {name}" for name in self.options.baseline)]
+
+    def count_episodes(self, environment: EnvironmentConfig) -> int:
+        """Return the number of episodes that each controller runs in an environment."""
+        acts_randomly = RANDOM in self.options.baseline or bool(self.policies and not self.options.greedy)
+        return count_episodes(environment, self.options.episodes, acts_randomly=acts_randomly)
 
     def redact(self, text: str) -> str:
         """Remove the values of --env-kwargs and of conditions, which may be secret, from a text that is kept."""
@@ -123,38 +144,68 @@ class Job:
 def prepare(
     options: PlayOptions, *, keywords: bool = False, environment: bool = True, loaded: Learned | None = None
 ) -> Job:
-    """Read the run, and its policies unless one is `loaded`. The flags are those of `configuration`."""
+    """Read the run and its policies, and choose the conditions. Raises UsageError.
+
+    Args:
+        options: What the caller has asked for.
+        keywords: Whether the options are the arguments of a Python call.
+        environment: Whether the run's environment is to be made again, instead of one that the caller lends.
+        loaded: A policy to evaluate in the place of the run's stored ones.
+    """
     if options.run is None:
-        named = _environment(options, _named_environment(options))
-        return _with_conditions(Job(options, TrainConfig(environment=named), []))
+        config, conditions = _under_protocol(options, TrainConfig(environment=_named_environment(options)))
+        return Job(options, config, [], conditions)
     config = configuration(options, keywords=keywords, environment=environment)
     if options.action_masks and not config.environment.action_masks:
         raise ConfigError.because("action_masks", "the run was trained without masks; leave it out")
-    config = replace(config, environment=_environment(options, config.environment))
+    config, conditions = _under_protocol(options, config)
     mark = checkpoints_mark(options.run)
     policies = [loaded] if loaded else find(options.run, options.policy, config)
     if loaded and options.baseline and not _is_current(loaded, options.run, config):
         mark = ""
-    return _with_conditions(Job(options, config, policies, stored_layout(options), mark))
+    return Job(options, config, policies, conditions, read_spaces(options.run), mark)
 
 
-def _with_conditions(job: Job) -> Job:
-    # They import Gymnasium, which takes a while.
-    from gala_mpi.envs.conditions import in_condition
-    from gala_mpi.evaluation.conditions import chosen_conditions, warn_of_overridden
-
-    options = job.options
-    environment = job.config.environment
-    conditions = chosen_conditions(environment, options.run, options.condition, options.unseen_condition)
-    warn_of_overridden(options.env_kwargs, conditions, environment)
+def _under_protocol(options: PlayOptions, config: TrainConfig) -> tuple[TrainConfig, tuple[Condition, ...]]:
+    """Return the settings under this evaluation's rules and in its first condition, and all its conditions."""
+    environment = _apply_rules(options, config.environment)
+    conditions = _choose_conditions(options, environment)
+    # A task file's conditions change its keys, and not the arguments.
+    for text in () if environment.is_task_file else options.env_kwargs:
+        key = text.partition("=")[0]
+        if names := [condition.name for condition in conditions if key in condition.values]:
+            hint = f"to evaluate that value, give --condition other:{text}"
+            log.warning("--env-kwargs: %s is set by the condition %s; %s", key, " and ".join(names), hint)
     if options.condition or environment.condition:
         # Transitions that are recorded then name just that one.
         environment = in_condition(environment, conditions[0])
-    return replace(job, config=replace(job.config, environment=environment), conditions=tuple(conditions))
+    return replace(config, environment=environment), tuple(conditions)
+
+
+def _choose_conditions(options: PlayOptions, environment: EnvironmentConfig) -> Sequence[Condition]:
+    """Choose the environment's conditions or the named ones, and add the unseen ones. Raises ConfigError.
+
+    With a run, a condition is unseen unless its training had one of this name and content.
+    """
+    kind = kind_of(environment)
+    known = kind.conditions()
+    added = parse_conditions(options.unseen_condition, unseen=True)
+    for condition in added:
+        if any(other.name == condition.name and not other.unseen for other in known):
+            raise condition.refusal("a condition of training has this name; choose another")
+    by_name = {condition.name: condition for condition in combined(options.condition, options.unseen_condition, known)}
+    names = [condition.name for condition in (*(parse_conditions(options.condition) or known), *added)]
+    conditions = [by_name[name] for name in dict.fromkeys(names)]
+    for condition in conditions:
+        kind.check_condition(condition)
+    if options.run is None or (len(conditions) == 1 and not options.condition):
+        return conditions
+    trained = trained_config(options.run, RUN).environment
+    return [replace(one, unseen=not kind.was_trained_in(one, options.run, trained)) for one in conditions]
 
 
 def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:
-    """Whether the run has not trained on since the policy was loaded."""
+    """Return whether the run has not trained on since the policy was loaded."""
     try:
         return loaded.update >= find(run, ("best" if loaded.name.startswith("best") else "mean",), config)[0].update
     except ConfigError:
@@ -162,10 +213,7 @@ def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:
 
 
 def _named_environment(options: PlayOptions) -> EnvironmentConfig:
-    """That of an evaluation without a run."""
-    # It imports Gymnasium, which takes a while.
-    from gala_mpi.envs.kinds.registry import kind_of
-
+    """Make the settings of the environment for an evaluation without a run."""
     named = EnvironmentConfig(
         # A command replaces the name.
         env=options.env or EnvironmentConfig.env,
@@ -176,24 +224,22 @@ def _named_environment(options: PlayOptions) -> EnvironmentConfig:
         action_masks=options.action_masks,
     )
     kind = kind_of(named)
-    named = replace(named, simulators=kind.evaluation_simulators or named.simulators)
-    return replace(named, **kind.canonical_settings(None))
+    named = replace(named, simulators=kind.traits.evaluation_simulators or named.simulators)
+    return replace(named, **kind.derive_settings(None))
 
 
-def _environment(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:
-    """The run's environment under this evaluation's rules: rewards are not clipped. Raises ConfigError."""
+def _apply_rules(options: PlayOptions, before: EnvironmentConfig) -> EnvironmentConfig:
+    """Put the environment under this evaluation's rules: rewards are not clipped. Raises ConfigError."""
     given = {name: getattr(options, name) for name in ("noop_max", "sticky_actions")}
     changed = {name: value for name, value in given.items() if value is not None}
-    # It imports Gymnasium, which takes a while.
-    from gala_mpi.envs.kinds.registry import kind_of, other_kinds
-
     keys = (*before.log_info, *kind_of(before).default_settings().get("log_info", ()), *options.log_info)
     # A crash is counted, and loses no other episode, even if the run's training was to end at one.
     restarts = before.max_env_restarts or None
-    found = replace(before, clip_rewards=False, log_info=keys, max_env_restarts=restarts, **changed)
-    kind_of(before).warn_of_settings()
+    environment = replace(before, clip_rewards=False, log_info=keys, max_env_restarts=restarts, **changed)
+    for warning in kind_of(before).warnings():
+        log.warning("%s", warning)
     for name in changed:
         for kind in other_kinds(before):
-            if name in kind.settings:
+            if name in kind.own_settings:
                 raise ConfigError.because(name, f"applies only to {kind.title}, not to {before.env}; leave it out")
-    return found
+    return environment

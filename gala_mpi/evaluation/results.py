@@ -1,19 +1,36 @@
-"""What an evaluation found. Local."""
+"""What an evaluation found: estimates, comparisons and caveats, and the files that keep them for the run's report."""
 
 from __future__ import annotations
 
+import contextlib
+import logging
+import os
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
 
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.episode_means import info_means
-from gala_mpi.evaluation.actuation import Actuator, actuators_of
+from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.episodes import PlayedEpisode, cap_failures, shortfalls
 from gala_mpi.evaluation.estimates import Estimate, difference, estimate
+from gala_mpi.evaluation.eval_warnings import EVAL_WARNINGS_FILE, add_eval_warnings
 from gala_mpi.evaluation.evaluator import CaseResult
+from gala_mpi.evaluation.measurements import Actuator, summarise_actuators
+from gala_mpi.evaluation.options import RUN
 from gala_mpi.evaluation.protocol import Job
-from gala_mpi.runs.comparisons import outcome
+from gala_mpi.files import first_line
+from gala_mpi.runs.comparable import ATARI_TASK
+from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, add_comparisons, outcome
+from gala_mpi.runs.run_folder import run_id_of, trained_config
+from gala_mpi.runs.stress_tests import StressTest, write_stress_test
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.units import count_of
+from gala_mpi.user_code import is_nameless
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -21,14 +38,14 @@ class Evaluation:
     """The episodes of one policy or baseline.
 
     Attributes:
-        policy: Which of the run's policies played, such as "mean of 4 ranks"; or "baseline zero".
+        policy: Which of the run's policies it is, such as "mean of 4 ranks"; or "baseline zero".
         update: The latest update in it; None for a baseline.
         episodes: In the order of their seeds, each with `episode_return`, `length`, `values` (of the logged info
             keys), `cut` (whether `max_episode_steps` ended it), `failed` and `crashes`.
         estimates: The "mean", "median" and "interquartile_mean" of the returns, each with `value` and the 95 %
             confidence interval from `low` to `high` (None for one episode). Episodes that repeat each other
             exactly count once for an interval.
-        baselines: The evaluation of each baseline that it is compared with, by name. They played the same seeds.
+        baselines: The evaluation of each baseline that it is compared with, by name. They had the same seeds.
         differences: By the same names, this mean return minus the baseline's, with its 95 % confidence interval.
     """
 
@@ -79,8 +96,8 @@ class Evaluation:
 
     @property
     def actuators(self) -> list[Actuator]:
-        """Of each continuous action: its `name`, `travel` in an episode, `largest_change` and share `at_bound`."""
-        return actuators_of([episode.actuation for episode in self.episodes if episode.actuation])
+        """Each continuous action's `name`, `travel` in an episode, `largest_change` and share `at_bound`."""
+        return summarise_actuators([episode.actuation for episode in self.episodes if episode.actuation])
 
     @property
     def info(self) -> dict[str, float]:
@@ -103,17 +120,17 @@ def count_distinct(*by_controller: Sequence[PlayedEpisode]) -> int:
 
 
 def summarise(job: Job, parts: Sequence[CaseResult]) -> list[Evaluation]:
-    """Return the evaluations of the job's `players`, from the `parts` of one case that the ranks have played.
+    """Return the evaluations of the job's controllers, from the ranks' `parts` of one case.
 
     Each policy is compared with all baselines. Without a policy, the first baseline is compared with the others.
     """
     names = job.options.baseline
     updates = [*(one.update for one in job.policies), *(None for _ in names)]
-    everyones = [one for part in parts for own in part.episodes.values() for one in own]
+    all_episodes = [one for part in parts for own in part.episodes.values() for one in own]
     results = []
-    for number, (name, update) in enumerate(zip(job.players, updates, strict=True)):
+    for number, (name, update) in enumerate(zip(job.controller_names, updates, strict=True)):
         episodes = sorted((one for part in parts for one in part.episodes.get(number, ())), key=lambda one: one.number)
-        episodes = cap_failures(episodes, everyones, job.config.environment)
+        episodes = cap_failures(episodes, all_episodes, job.config.environment)
         estimates = estimate([one.episode_return for one in episodes], job.options.seed, count_distinct(episodes))
         results.append(Evaluation(name, update, episodes, estimates))
     compared = len(job.policies) or 1
@@ -138,16 +155,16 @@ def _unequal_starts(one: Evaluation) -> Iterator[str]:
 
 
 def plant_failures(one: Evaluation) -> Iterator[str]:
-    """A warning, if the plant has failed in some of the episodes."""
+    """Yield a warning if the plant has failed in some of the episodes."""
     if one.failures:
         yield f"{one.policy}: the plant failed in {one.failures:,} of {count_of(len(one.episodes), 'episode')}"
 
 
 def caveats(job: Job, one: Evaluation) -> Iterator[str]:
-    """What makes the result say less than it seems to."""
+    """Yield a warning for each thing that makes the result say less than it seems to."""
     kind = kind_of(job.config.environment)
     # A simulator may use its seed though its first observations do not show that.
-    if not kind.resets_exactly:
+    if not kind.traits.resets_exactly:
         yield from _unequal_starts(one)
     if any(learned.name == one.policy and not learned.is_trained for learned in job.policies):
         yield f"{one.policy}: the checkpoint is from before any learning, so this policy is untrained"
@@ -159,3 +176,121 @@ def caveats(job: Job, one: Evaluation) -> Iterator[str]:
     for subject, text in shortfalls(one.episodes):
         if subject != "--max-episode-steps" or job.options.max_episode_steps is None:
             yield f"{one.policy}: {text}"
+
+
+def conclude(job: Job, parts: Sequence[CaseResult], *, borrowed: bool = False) -> list[Evaluation]:
+    """Summarise the ranks' `parts` of the plain case, log the caveats, and store the comparison for the run's report.
+
+    If the environment was `borrowed` from the caller, nothing is known of its settings.
+    """
+    results = summarise(job, parts)
+    for warning in (text for result in results for text in caveats(job, result)):
+        log.warning("%s", warning)
+    store_comparison(job, results, borrowed=borrowed)
+    return results
+
+
+def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool = False) -> None:
+    """Store how the run's policies did against the baselines, if there are both. A failure is only a warning."""
+    options = job.options
+    if options.run is None or not results[0].baselines:
+        return
+    with _storing(options.run / COMPARISONS_FILE, "this comparison"):
+        trained = trained_config(options.run, RUN).environment
+        changes = "an environment object from Python" if borrowed else " ".join(_changes(job, trained, results))
+        if not changes and (unknown := next(filter(is_nameless, (trained.env, *trained.wrapper)), None)):
+            log.warning("%s is known only by that name; the report assumes that it is the one of training", unknown)
+        comparisons = [
+            Comparison(
+                baseline=name,
+                policy=one.policy,
+                update=int(one.update),
+                greedy=bool(options.greedy),
+                episodes=len(one.episodes),
+                seed=int(options.seed),
+                policy_return=one.mean_return,
+                baseline_return=baseline.mean_return,
+                low=one.differences[name].low,
+                high=one.differences[name].high,
+                checkpoints=job.checkpoints,
+                changes=changes or _unfair_starts(one, baseline),
+                policy_failures=one.failures,
+                baseline_failures=baseline.failures,
+            )
+            # If the file cannot hold all, it keeps the last ones.
+            for one in reversed(results)
+            if one.update is not None
+            for name, baseline in one.baselines.items()
+        ]
+        add_comparisons(options.run, run_id_of(options.run, RUN), comparisons)
+
+
+def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:
+    """Store a test of the controllers whose `plain` results are given, if there is a run. A failure only warns."""
+    if (run := job.options.run) is None:
+        return
+    with _storing(run / test.file, "this test"):
+        changes = " ".join(_changes(job, trained_config(run, RUN).environment, plain))
+        write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
+
+
+def store_warnings(job: Job, warnings: Sequence[str]) -> None:
+    """Store an evaluation's warnings for the run's report, if there are both. A failure is only a warning."""
+    if (run := job.options.run) is None or not warnings:
+        return
+    with _storing(run / EVAL_WARNINGS_FILE, "these warnings"):
+        add_eval_warnings(run, job.checkpoints, [job.redact(text) for text in warnings])
+
+
+@contextlib.contextmanager
+def _storing(path: Path, content: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError, UsageError) as error:
+        log.warning("%s cannot be written (%s), so the report will lack %s", path, first_line(error), content)
+
+
+def _unfair_starts(result: Evaluation, baseline: Evaluation) -> str:
+    """Say so if each had a few starts of its own, again and again. The interval allows only for independent ones."""
+    pairs = [
+        pair for pair in zip(result.episodes, baseline.episodes, strict=True) if not any(one.crashes for one in pair)
+    ]
+    own = [first.start for first, _ in pairs]
+    other = [second.start for _, second in pairs]
+    return "other starts for the baseline, despite equal seeds" if own != other and len(set(own)) < len(own) else ""
+
+
+def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]) -> Iterator[str]:
+    """Yield the options by which the episodes differ from those of training. Arguments show only their keys."""
+    used = job.config.environment
+    kind = kind_of(used)
+    # A task file's path has other spellings in other folders, so only its content counts.
+    is_same_env = used.env == trained.env or (used.is_task_file and trained.is_task_file)
+    run = job.options.run
+    if is_same_env and run and used.is_task_file and kind.stored_in(run).describe_changes(trained):
+        remark = " (changed since training)" if used.env == trained.env else ""
+        yield f"--env {shlex.quote(used.env)}{remark}"
+    for name in ATARI_TASK:
+        if name == "env" and is_same_env:
+            continue
+        ours, theirs = (_meaning(config, name, kind.traits.recording_keywords) for config in (used, trained))
+        if name == "env_kwargs":
+            changed = [key for key in ours | theirs if key not in ours or key not in theirs or ours[key] != theirs[key]]
+            yield from (f"--env-kwargs {shlex.quote(key)}" for key in changed)
+        elif ours != theirs and (value := getattr(used, name)) is not None:
+            for one in value if isinstance(value, tuple) else [value]:
+                yield f"--{name.replace('_', '-')} {shlex.quote(str(one))}"
+    for text in job.options.condition:
+        yield f"--condition {shlex.quote(text.partition('=')[0])}"
+    if job.options.max_episode_steps and any(episode.cut for one in results for episode in one.episodes):
+        yield f"--max-episode-steps {job.options.max_episode_steps}"
+
+
+def _meaning(config: EnvironmentConfig, name: str, ignored_keywords: Sequence[str]) -> Any:
+    """Return a setting's value in a form that does not depend on its spelling."""
+    if name == "env_command" and config.env_command:
+        program, *words = shlex.split(config.env_command)
+        return os.path.realpath(program), words
+    if name == "env_kwargs":
+        return {key: value for key, value in config.keywords.items() if key not in ignored_keywords}
+    return getattr(config, name)

@@ -27,8 +27,8 @@ from gala_mpi.runs.run_folder import run_id_of
 
 # Above any policy: what is larger is no checkpoint.
 LARGEST_BYTES = 2**36
-# Of a rank that writes just now all that was listed may be gone.
-LOOKS = 3
+# While a rank writes, all checkpoints that were listed may be gone.
+LISTINGS = 3
 log = logging.getLogger(__name__)
 
 
@@ -40,7 +40,7 @@ def none_usable(run: Path) -> ConfigError:
 def list_members(run: Path) -> list[Facts]:
     """List the facts of the newest checkpoint of each rank that the last start had. Raises ConfigError if none has."""
     # A rank has its folder before its first checkpoint is whole.
-    if not any(path for rank in ranks_with_checkpoints(run) for path in _looks(run, rank)):
+    if not any(path for rank in ranks_with_checkpoints(run) for path in _newest_paths(run, rank)):
         raise ConfigError.because("RUN", f"{run} has no checkpoint yet; wait for the first one")
     facts = [one for rank in ranks_with_checkpoints(run) if (one := _newest_facts(run, rank)) is not None]
     if not facts:
@@ -69,11 +69,11 @@ def list_best(run: Path, members: list[Facts]) -> list[tuple[Path, Facts]]:
 
 def read_newest(run: Path, rank: int) -> Checkpoint | None:
     """Read the newest checkpoint of a rank that can be used."""
-    return next((one for path in _looks(run, rank) if (one := read_usable(run, path)) is not None), None)
+    return next((one for path in _newest_paths(run, rank) if (one := read_usable(run, path)) is not None), None)
 
 
 def read_usable(run: Path, path: Path) -> Checkpoint | None:
-    """Read a checkpoint. Returns None if it cannot be used, with a warning unless it is merely gone."""
+    """Read a checkpoint. Return None if it cannot be used, with a warning unless it is merely gone."""
     try:
         checkpoint = read(path, LARGEST_BYTES)
         if checkpoint.facts.run_id != run_id_of(run, "RUN"):
@@ -90,7 +90,7 @@ def read_usable(run: Path, path: Path) -> Checkpoint | None:
 
 
 def _newest_facts(run: Path, rank: int) -> Facts | None:
-    for path in _looks(run, rank):
+    for path in _newest_paths(run, rank):
         try:
             return read_facts(path)
         except NewerCheckpointError:
@@ -101,13 +101,13 @@ def _newest_facts(run: Path, rank: int) -> Facts | None:
     return None
 
 
-def _looks(run: Path, rank: int) -> Iterator[Path]:
-    """A rank's checkpoints, the newest first; again if some have come meanwhile."""
-    seen: set[Path] = set()
-    for _ in range(LOOKS):
+def _newest_paths(run: Path, rank: int) -> Iterator[Path]:
+    """Yield a rank's checkpoints, the newest first, and look again if some have come meanwhile."""
+    listed: set[Path] = set()
+    for _ in range(LISTINGS):
         try:
-            paths = [path for path in CheckpointFolder(run, rank).newest_first() if path not in seen]
+            paths = [path for path in CheckpointFolder(run, rank).newest_first() if path not in listed]
         except (CheckpointError, OSError) as error:
             raise ConfigError("RUN", str(run), f"a run whose checkpoints can be read ({error})") from error
         yield from paths
-        seen.update(paths)
+        listed.update(paths)

@@ -1,4 +1,4 @@
-"""`load_policy`: a run's policy for a script, from the environment's observations to its actions. Local, no MPI."""
+"""`load_policy`: a run's policy for a script, from the environment's observations to its actions."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from gala_mpi.control.controller_digests import check_unedited
 from gala_mpi.control.controllers import Controllers
-from gala_mpi.control.stages import Stages
+from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.spaces import Array
 from gala_mpi.evaluation.batches import mask_rows, observation_rows, unbatched
 from gala_mpi.evaluation.calls import Code, Codes, call_from_python, one_policy
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import Learned, find
-from gala_mpi.evaluation.policy import closed_simulator, make_again, stored_spaces
+from gala_mpi.evaluation.policy import check_unedited, closed_simulator, make_again, stored_spaces
 from gala_mpi.learning.policies.networks import Policy, forbid
 from gala_mpi.runs.spaces_file import read_description
 
@@ -43,7 +42,7 @@ class TrainedPolicy:
         name: Which of the run's policies it is, such as "mean of 4 ranks".
         update: The latest update in it.
         observation_space: That of the environment with its wrappers; under PettingZoo, of one agent.
-        action_space: Likewise.
+        action_space: That of the environment, in the same way.
     """
 
     def __init__(
@@ -64,7 +63,8 @@ class TrainedPolicy:
         self._own_count = 0
         # For `evaluate`: the run, the parameters, and the network and base controller as the caller named them.
         self._source = source
-        self.name, self.update = source[1].name, source[1].update
+        self.name = source[1].name
+        self.update = source[1].update
         self.observation_space = stages.measured.space
         self.action_space = stages.applied.space
         choices = stages.applied.choices
@@ -82,7 +82,7 @@ class TrainedPolicy:
         deterministic: bool = True,
         action_masks: Any = None,
     ) -> tuple[Any, Any]:
-        """Choose an action for one observation, or actions for a batch. Local.
+        """Choose an action for one observation, or actions for a batch.
 
         Args:
             observation: As the environment gives it. A batch of N has a leading axis on every array, as from a vector
@@ -108,7 +108,8 @@ class TrainedPolicy:
         batch = unbatched(self.observation_space, observation)
         which = 0 if batch is None else slice(None)
         if batch is None:
-            batch, action_masks = [observation], None if action_masks is None else [action_masks]
+            batch = [observation]
+            action_masks = None if action_masks is None else [action_masks]
         rows = observation_rows(self._stages.measured, batch)
         masks = None
         if self._masked or action_masks is not None:
@@ -126,8 +127,8 @@ class TrainedPolicy:
         outputs, _, following = self._policy.step(torch.from_numpy(inputs), torch.from_numpy(recurrent))
         if masks is not None:
             outputs = forbid(outputs, torch.from_numpy(masks))
-        chosen = self._stages.actions.decode(self._choose(outputs.detach(), deterministic))
-        actions, states = self._stages.act(states, inputs, base, chosen)
+        policy_actions = self._stages.actions.decode(self._choose(outputs.detach(), deterministic))
+        actions, states = self._stages.act(states, policy_actions, Decision(inputs, base))
         states = np.concatenate([following.detach().numpy(), states], 1)
 
         next_state: State = states[which] if self._state_size else None
@@ -142,15 +143,15 @@ class TrainedPolicy:
         shape = count, self._state_size
         correction = self._stages.correction
         if state is None or not (self._state_size or correction):
-            return np.zeros(shape, np.float32), correction.controllers(count) if correction else None
+            return np.zeros(shape, np.float32), correction.make_controllers(count) if correction else None
         if episode_start is not None and np.shape(episode_start) not in ((), (count,)):
             raise ValueError(f"episode_start has the shape {np.shape(episode_start)}, not {(count,)}")
-        remedy = "pass that of the previous call, or None"
+        hint = "pass that of the previous call, or None"
         if isinstance(state, ControllerState) != (correction is not None):
-            raise ValueError(f"state is not of this policy; {remedy}")
+            raise ValueError(f"state is not of this policy; {hint}")
         states = np.array(state.states if isinstance(state, ControllerState) else state, np.float32, ndmin=2)
         if states.shape != shape:
-            raise ValueError(f"state has the shape {states.shape}, not {shape}; {remedy}")
+            raise ValueError(f"state has the shape {states.shape}, not {shape}; {hint}")
         begins = np.broadcast_to(np.asarray(episode_start, np.bool_), count)
         states[begins] = 0
         if not isinstance(state, ControllerState):
@@ -180,26 +181,34 @@ def load_policy(
     wrapper: Codes = (),
     import_: str | tuple[str, ...] | list[str] = (),
 ) -> TrainedPolicy:
-    """Load a policy from a run's latest checkpoints. Local; needs no MPI, and runs no code but what is passed here.
+    """Load a policy from a run's latest checkpoints. It needs no MPI, and runs only what is passed here.
 
     Args:
         run: The run's folder. It may still be training.
         policy: "mean" of all ranks, "best", or a rank's number. "auto" is the run's policy, as in `eval` and
             `export`: the mean, or the best checkpoint if the evidence favours it.
         network: The network factory, or "module:function", if the run was trained with one.
-        base_controller: Likewise the controller that the policy corrects.
+        base_controller: The controller that the policy corrects, or "module:name", if the run was trained with one.
         seed: Seeds sampled actions. By default they differ from load to load.
         env: An environment to take the spaces from, as for `evaluate`. It is needed only if the run has not stored its
             spaces (version 0.1.0) and uses your own code.
         env_kwargs: As for `evaluate`, with `env`.
-        wrapper: Likewise.
-        import_: Likewise.
+        wrapper: As for `evaluate`, with `env`.
+        import_: Modules to import first.
 
     Raises:
         ConfigError: There is no such run or policy, or the run needs code that was not passed.
         UsageError: A file is damaged, or the parameters do not fit the network. ConfigError is a subclass.
     """
-    with call_from_python(run, env, env_kwargs, wrapper, import_, network, base_controller) as given:
+    with call_from_python(
+        run,
+        env=env,
+        env_kwargs=env_kwargs,
+        wrapper=wrapper,
+        import_=import_,
+        network=network,
+        base_controller=base_controller,
+    ) as given:
         options = RunOptions(**given)
         stored = not options.names_environment and options.run.is_dir() and read_description(options.run) is not None
         config = configuration(options, keywords=True, environment=not stored)
@@ -208,7 +217,8 @@ def load_policy(
             observations, actions = stored_spaces(options.run, config)
         else:
             simulator, _ = closed_simulator(options, config)
-            observations, actions = simulator.observations.unmasked, simulator.actions
+            observations = simulator.observations.unmasked
+            actions = simulator.actions
         made = make_again(config, observations, actions, learned)
         source = options.run, learned, network, base_controller
         stages = Stages(config.environment, observations, actions)

@@ -1,33 +1,43 @@
-"""A policy as C source, with a header and a Fortran module. The user's names enter only comments."""
+"""A policy as C89 source, with a header and a Fortran module. The user's names enter only comments."""
 
 from __future__ import annotations
 
 import math
+import re
 import textwrap
 from collections.abc import Mapping
 from importlib import resources
-from pathlib import Path
+from itertools import chain
 from string import Template
 
 import numpy as np
 import torch
 from gymnasium.spaces import Box
+from torch import nn
 
-from gala_mpi.control.stages import Stages
+from gala_mpi.control.stages import Correction, HistoryStage, Ramp, RateLimit, Rounding, Stages
 from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.export.c_layers import ONLY_DENSE, Layers
-from gala_mpi.export.destination import MARK, source_paths, write_exports
-from gala_mpi.export.fortran_module import module_fields
+from gala_mpi.export.destination import MARK, Export, ExportedFiles
+from gala_mpi.export.fortran_module import module_fields, order_notes
 from gala_mpi.export.program import EXAMPLES, example_rows
-from gala_mpi.export.signal_comments import signal_fields
+from gala_mpi.learning.policies.bodies import SideBySide
+from gala_mpi.learning.policies.distributions import SquashedGaussian
+from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.learning.policies.player import Player
+from gala_mpi.learning.policies.recurrence import Core
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.settings import TrainConfig
 
+ONLY_DENSE = "C covers only the built-in dense and recurrent networks; export this one to ONNX (--out policy.onnx)"
+ELEMENTWISE = {nn.Tanh: "squashed({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
+# templates/stages.c.in repeats these.
+STAGES_IN_C = (HistoryStage, Correction, RateLimit, Rounding, Ramp)
+# What would end or nest a comment of C, also under Fortran's preprocessor, or begin a trigraph.
+SPECIAL_PAIR = re.compile(r"(?<=\*)(?=/)|(?<=/)(?=\*)|(?<=\?)(?=\?)")
 # Of the self-test, in units of the network's outputs.
 TOLERANCE = 1e-3
 C_TYPES = {
@@ -39,26 +49,22 @@ C_TYPES = {
 }
 
 
-def write_sources(
-    out: Path,
-    prefix: str,
-    config: TrainConfig,
-    policy: Policy,
-    stages: Stages,
-    period_s: float | None = None,
-) -> None:
-    """Write the three files of `source_paths`. Raises ConfigError, rather than replace the user's code."""
-    fields, source = policy_source(prefix, config, policy, stages)
-    fields.update(signal_fields(prefix, stages, period_s))
+def make_c_files(export: Export) -> ExportedFiles:
+    """Make the C source, its header and its Fortran module. Raises ConfigError if C cannot hold the policy."""
+    stages = export.stages
+    prefix = export.prefix
+    fields, source = policy_source(prefix, export.config, export.policy, stages)
+    fields.update(_signal_fields(prefix, stages, export.period_s))
     fields["c_ramp"] = filled("ramp.h", fields) if stages.ramp else ""
     fields["fortran_ramp"] = filled("ramp.f90", fields) if stages.ramp else ""
     header, alone, module = (filled(name, fields) for name in ("policy.h", "alone.c", "policy.f90"))
-    texts = header + source + alone, header, module
-    write_exports({path: text.encode() for path, text in zip(source_paths(out), texts, strict=True)})
+    notes = export.stage_notes("base_action", f"call {prefix}_ramp at every time step")
+    notes += order_notes(prefix, stages.measured, stages.applied)
+    return ExportedFiles([text.encode() for text in (header + source + alone, header, module)], notes)
 
 
 def filled(name: str, fields: Mapping[str, object]) -> str:
-    """The text of a template, such as "stages.c", with these fields."""
+    """Fill the fields into a template, such as "stages.c"."""
     return Template(_template(name)).substitute(fields)
 
 
@@ -69,10 +75,21 @@ def _template(name: str) -> str:
 def policy_source(
     prefix: str, config: TrainConfig, policy: Policy, stages: Stages, *, static: bool = False
 ) -> tuple[dict[str, object], str]:
-    """Return the fields of the templates, and C89 that acts. Its functions may be `static`. Raises ConfigError."""
+    """Return the fields of the templates, and C89 that acts. Raises ConfigError if C cannot hold the policy.
+
+    Args:
+        prefix: What all global names begin with.
+        config: The run's settings.
+        policy: The network.
+        stages: The stages around it.
+        static: Whether the functions are static.
+    """
+    for stage in stages.chain:
+        if type(stage) not in STAGES_IN_C:
+            raise ConfigError.because("out", f"C lacks the stage {type(stage).__name__}; export to ONNX instead")
     if is_user_module(config.policy.network):
         raise ConfigError.because("out", ONLY_DENSE)
-    layers = Layers(policy, stages.observations)
+    layers = _Layers(policy, stages.observations)
     arrays = _observation_arrays(policy, stages)
     macros = _network_macros(config, policy, layers, stages.actions) | _stage_macros(policy, stages)
     macros["CLIPPED"] = bool(np.isfinite(arrays["farthest"]).all())
@@ -119,7 +136,7 @@ def _interface(prefix: str, config: TrainConfig, policy: Policy, stages: Stages)
     }
 
 
-def _network_macros(config: TrainConfig, policy: Policy, layers: Layers, actions: Actions) -> dict[str, int]:
+def _network_macros(config: TrainConfig, policy: Policy, layers: _Layers, actions: Actions) -> dict[str, int]:
     environment = config.environment
     return {
         "LAYER_NORM": any(isinstance(layer, torch.nn.LayerNorm) for layer in policy.modules()),
@@ -129,24 +146,25 @@ def _network_macros(config: TrainConfig, policy: Policy, layers: Layers, actions
         "LSTM": config.policy.core == "lstm",
         "CHOICES": sum(actions.choices),
         "MASKED": bool(environment.action_masks),
-        "OF_SOLVER": False,
         "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
-        **kind_of(environment).c_macros(),
+        "OF_SOLVER": kind_of(environment).traits.is_bare_solver,
     }
 
 
 def _stage_macros(policy: Policy, stages: Stages) -> dict[str, int]:
     history = stages.history
+    limit_start = history.state_size if history else 0
+    ramp_start = limit_start + (stages.limit.state_size if stages.limit else 0)
     macros = {
         "EXTENDED": math.prod(stages.extended.shape),
         "CORRECTS": stages.correction is not None,
         "WINDOW_SIZE": history.layout.size if history else 0,
         "DOUBLE_WINDOW": history is not None and history.dtype == np.float64,
         "RATE_LIMITED": stages.limit is not None,
-        "LIMIT_STATE": policy.state_size + stages.limit_columns.start,
-        "ROUNDS": bool(stages.is_whole.any()),
+        "LIMIT_STATE": policy.state_size + limit_start,
+        "ROUNDS": stages.rounding.has_whole_actions,
         "RAMPS": stages.ramp is not None,
-        "RAMP_STATE": policy.state_size + stages.ramp_columns.start,
+        "RAMP_STATE": policy.state_size + ramp_start,
     }
     if history:
         macros["WINDOW_FIRST_ACTION"] = history.layout.action_columns.start
@@ -168,8 +186,8 @@ def _stage_arrays(stages: Stages) -> dict[str, Array]:
         arrays |= {"limit_most": limit.most, "limit_rounding": np.array([limit.rounding])}
         if not stages.correction:
             arrays["is_limited"] = limit.is_limited.astype(int)
-    if stages.is_whole.any():
-        arrays["is_whole"] = stages.is_whole.astype(int)
+    if stages.rounding.has_whole_actions:
+        arrays["is_whole"] = stages.rounding.is_whole.astype(int)
     if stages.ramp:
         arrays |= {"is_ramped": stages.ramp.is_ramped.astype(int), "ramp_initial": stages.ramp.initial}
     return arrays
@@ -191,7 +209,7 @@ def _observation_arrays(policy: Policy, stages: Stages) -> dict[str, Array]:
 
 
 def _greedy_rows(policy: Policy, stages: Stages, observations: Array) -> Array:
-    """What the network chooses (T, k) in an episode of these extended observations (T, ...), before it is decoded."""
+    """Return the network's rows (T, k) in an episode of these extended observations (T, ...), before decoding."""
     player = Player(policy, 1, 0, greedy=True)
     history = stages.history
     if history is None:
@@ -228,7 +246,84 @@ def _action_arrays(actions: Actions, rows: Array) -> dict[str, Array]:
 
 
 def array_definition(name: str, values: Array) -> str:
-    """A static array of C, with all digits. Infinity becomes the largest number."""
+    """Define a static array of C, with all digits. Infinity becomes the largest number."""
     kind, form = {"f": ("float", "{:.8e}f"), "d": ("double", "{!r}")}.get(values.dtype.char, ("int", "{}"))
     numbers = ", ".join(map(form.format, np.nan_to_num(values).ravel().tolist()))
     return "\n    ".join(textwrap.wrap(f"static const {kind} {name}[] = {{{numbers}}};", 116, break_on_hyphens=False))
+
+
+def _signal_fields(prefix: str, stages: Stages, period_s: float | None) -> dict[str, str]:
+    """Return the fields `c_signals` and `fortran_signals`: the run's names, units and period, if it has any."""
+    # The closing quote keeps a backslash from joining two lines.
+    named = [
+        (array, index, f'"{SPECIAL_PAIR.sub(" ", signal.label)}"')
+        for array, signals in (("observation", stages.measured.signals), ("action", stages.applied.signals))
+        for index, signal in enumerate(signals)
+    ]
+    c_lines = [f"/* {array}[{index}]: {label} */" for array, index, label in named]
+    fortran_lines = [f"  ! {array}({index + 1}): {label}" for array, index, label in named]
+    if period_s is not None:
+        advice = f"Call {prefix}_ramp" if stages.ramp else "Hold the action"
+        meaning = f"The seconds from one call to the next. {advice} in between."
+        constant = f"{prefix.upper()}_PERIOD_S"
+        c_lines.append(f"/* {meaning} */")
+        c_lines.append(f"#define {constant} {period_s!r}")
+        fortran_lines.append(f"  ! {meaning}")
+        fortran_lines.append(f"  real(c_double), parameter, public :: {constant} = {period_s!r}_c_double")
+    return {
+        "c_signals": "".join(f"\n{line}" for line in c_lines),
+        "fortran_signals": "".join(f"\n{line}" for line in fortran_lines),
+    }
+
+
+class _Layers:
+    """A built-in dense or recurrent actor as `statements` of C, with the `arrays` that they read. Raises ConfigError.
+
+    They lead from the normalised observation in x0 to the array named `outputs`.
+    """
+
+    def __init__(self, policy: Policy, observations: Observations) -> None:
+        self.arrays: dict[str, Array] = {}
+        self.statements: list[str] = []
+        # C89 wants them before all statements.
+        self.declarations: list[str] = []
+        self.outputs = "x0"
+        self._width = math.prod(observations.shape)
+        layers = [*chain(policy.body, [policy.core] if policy.core else [], policy.heads[0].children())]
+        reorder = layers.pop(0) if isinstance(layers[0], SideBySide) else nn.Identity()
+        if not isinstance(first := layers.pop(0), nn.Linear) or list(reorder.parameters()):
+            raise ConfigError.because("out", ONLY_DENSE)
+        # Images are scaled and transposed on their way in. That is linear, so it becomes part of the first weights.
+        blank = torch.zeros(first.out_features, self._width, requires_grad=True)
+        (weight,) = torch.autograd.grad(reorder(Inputs.of(policy.inputs, blank)), blank, first.weight)
+        self._dense(self.outputs, weight, first.bias)
+        if isinstance(policy.distribution, SquashedGaussian):
+            layers.append(nn.Tanh())
+        for layer in layers:
+            self._add(layer)
+
+    def _dense(self, source: str, weight: torch.Tensor, bias: torch.Tensor) -> str:
+        number = len(self.arrays) + 1
+        self._width, inputs = weight.shape
+        self.outputs = f"x{number}"
+        self.arrays[f"w{number}"] = torch.vstack([bias, weight.T]).detach().numpy()
+        self.declarations.append(f"real x{number}[{self._width}];")
+        self.statements.append(f"dense({inputs}, {self._width}, w{number}, {source}, x{number});")
+        return self.outputs
+
+    def _add(self, layer: nn.Module) -> None:
+        if isinstance(layer, nn.Linear):
+            self._dense(self.outputs, layer.weight, layer.bias)
+        elif isinstance(layer, nn.LayerNorm):
+            self.statements.append(f"layer_norm({self._width}, {self.outputs});")
+        elif isinstance(layer, Core):
+            of_inputs = self._dense(self.outputs, layer.cell.weight_ih, layer.cell.get_parameter("bias_ih"))
+            of_state = self._dense("memory", layer.cell.weight_hh, layer.cell.get_parameter("bias_hh"))
+            self.statements.append(f"remember({of_inputs}, {of_state}, memory);")
+            self.outputs = "memory"
+        else:
+            value = f"{self.outputs}[i]"
+            self.statements += (
+                f"for (i = 0; i < {self._width}; i++)",
+                f"    {value} = {ELEMENTWISE[type(layer)].format(value)};",
+            )

@@ -1,25 +1,73 @@
-"""Writing exported files: into a folder that is made if need be, and never over a file of another origin.
+"""What the writer of a format is given and returns, and how its files are written.
 
-Every export carries MARK near its start, or, as the comment of a ZIP archive, at its end.
+They go into a folder that is made if need be, and never over a file of another origin. So every export carries MARK
+near its start, or, as the comment of a ZIP archive, at its end.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
+from gala_mpi.control.stages import Stages
 from gala_mpi.errors import ConfigError, check_writable, reaching
 from gala_mpi.files import write_file
+from gala_mpi.settings import TrainConfig
+
+if TYPE_CHECKING:
+    from gala_mpi.learning.policies.networks import Policy
 
 MARK = "Written by gala-mpi export."
 # At the start, the mark lies within this many bytes. Further inside, it is part of something that the file holds.
 MARGIN_BYTES = 100
+# A name in C, Fortran and Modelica. Fortran allows 63 characters, with the longest suffix.
+NAME = re.compile("[A-Za-z][A-Za-z0-9_]{0,39}")
 
 
-def source_paths(out: Path) -> tuple[Path, Path, Path]:
-    """Return the paths of the C source, its header and its Fortran module."""
-    return out, out.with_suffix(".h"), out.with_name(f"{out.stem}_module.f90")
+@dataclass(frozen=True)
+class Export:
+    """A policy to export.
+
+    Attributes:
+        out: The file that the user has named.
+        config: The run's settings.
+        policy: The network.
+        stages: The stages around it.
+        period_s: The control period, if it is known.
+        prefix: What the names in C and Fortran begin with.
+        fmi_version: The version of the standard for an FMU.
+    """
+
+    out: Path
+    config: TrainConfig
+    policy: Policy
+    stages: Stages
+    period_s: float | None = None
+    prefix: str = "policy"
+    fmi_version: int = 2
+
+    def stage_notes(self, base_argument: str, how_to_ramp: str) -> list[str]:
+        """Say what the caller of an exported function must pass, and do between its calls."""
+        notes = []
+        if self.stages.correction:
+            lacks = f"the file lacks the base controller {self.config.environment.base_controller}"
+            notes.append(f"{lacks}: pass its action as {base_argument}; the result includes it")
+        if names := " and ".join(stage.state_name for stage in self.stages.chain if stage.state_size):
+            notes.append(f"the state holds {names}: pass it on from step to step, and zeros when an episode begins")
+        if self.stages.ramp:
+            notes.append(f"training ramped each action: {how_to_ramp}")
+        return notes
+
+
+class ExportedFiles(NamedTuple):
+    """The `contents` of a format's files, each with MARK, and the `notes` for their user."""
+
+    contents: list[bytes]
+    notes: list[str]
 
 
 def check_destinations(paths: Iterable[Path]) -> None:

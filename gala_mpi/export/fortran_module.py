@@ -1,4 +1,4 @@
-"""The part of the exported Fortran module that takes arrays of several axes. Local.
+"""The part of the exported Fortran module that takes arrays of several axes.
 
 The C function wants the last index to vary fastest, and in Fortran the first one does. Where that matters, the module's
 call is generic: it reorders an array that has the axes of its space, and passes a flat one on as it is.
@@ -27,12 +27,12 @@ MOST_AXES = 7
 
 
 def order_matters(shape: tuple[int, ...]) -> bool:
-    """Whether C and Fortran lay out an array of this shape differently."""
+    """Return whether C and Fortran lay out an array of this shape differently."""
     return sum(length > 1 for length in shape) > 1
 
 
 def order_notes(prefix: str, observations: Observations, actions: Actions) -> list[str]:
-    """The line in which `export` tells the order of arrays; none for spaces in which it does not matter."""
+    """Tell the user the order of arrays, unless it does not matter for these spaces."""
     whole = observations.shape, actions.space.shape or ()
     parts = [box.shape for box in observations.boxes.values()]
     if not any(map(order_matters, (*whole, *parts))):
@@ -41,27 +41,27 @@ def order_notes(prefix: str, observations: Observations, actions: Actions) -> li
 
 
 def module_fields(prefix: str, shapes: Shapes, shaped_template: str) -> dict[str, str]:
-    """The fields of policy.f90.in, for the C function's arguments with these shapes."""
+    """Return the fields of policy.f90.in, for the C function's arguments with these shapes."""
     declarations = [f"{TYPES[name]} :: {name}({math.prod(shape)})" for name, shape in shapes.items()]
     fields = {"declarations": "\n      ".join(declarations), "shaped": "", "flat_act": f"{prefix}_act"}
     if not any(map(order_matters, shapes.values())):
         return fields
     names = [name for name, shape in shapes.items() if 1 < len(shape) <= MOST_AXES]
-    choices = [chosen for count in range(len(names)) for chosen in combinations(names, count + 1)]
-    functions = {f"with_{'_'.join(chosen)}": chosen for chosen in choices}
+    choices = [subset for count in range(len(names)) for subset in combinations(names, count + 1)]
+    functions = {f"with_{'_'.join(subset)}": subset for subset in choices}
     if functions:
         fields["flat_act"] = f"{prefix}_act_flat"
         fields["shaped"] = Template(shaped_template).substitute(
             prefix=prefix,
             shapes=", ".join(f"{name}{shapes[name]}" for name in names),
             functions=", &\n      ".join(functions),
-            definitions="".join(_function(name, prefix, shapes, chosen) for name, chosen in functions.items()),
+            definitions="".join(_function(name, prefix, shapes, subset) for name, subset in functions.items()),
         )
     return fields
 
 
 def _function(function: str, prefix: str, shapes: Shapes, shaped: tuple[str, ...]) -> str:
-    """A function that takes the `shaped` arguments with the axes of their spaces, and the others flat."""
+    """Write a function that takes the `shaped` arguments with the axes of their spaces, and the others flat."""
     lines = []
     for name, shape in shapes.items():
         axes = ", ".join(":" * len(shape)) if name in shaped else math.prod(shape)

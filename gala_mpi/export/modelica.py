@@ -1,4 +1,4 @@
-"""A controller as a Modelica block: one file, with the C source inside, that needs no library. Local."""
+"""A policy as a Modelica block: one file, with the C source inside, that needs no library."""
 
 from __future__ import annotations
 
@@ -6,11 +6,20 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
+from gala_mpi.errors import ConfigError
 from gala_mpi.export.c_source import filled
-from gala_mpi.export.controller import PREFIX, Controller, Port
-from gala_mpi.export.destination import MARK
-from gala_mpi.export.modelica_names import KEYWORDS, identifier
+from gala_mpi.export.destination import MARK, NAME, Export, ExportedFiles
+from gala_mpi.export.sampled import PREFIX, Controller, Port, identifier, port_notes
 
+# The keywords of Modelica 3.6, and the predefined names that cannot be declared again.
+_WORDS = """
+    algorithm and annotation block break class connect connector constant constrainedby der discrete each else elseif
+    elsewhen encapsulated end enumeration equation expandable extends external false final flow for function if import
+    impure in initial inner input loop model not operator or outer output package parameter partial protected public
+    pure record redeclare replaceable return stream then true type when while within
+    time Real Integer Boolean String
+"""
+KEYWORDS = frozenset(_WORDS.split())
 # What the template declares or uses.
 OWN_NAMES = ("period", "act", "firstSample", "action", "memory", "failure", "sample", "pre", "assert", "integer")
 RAMP_NAMES = ("lastSample", "lastAction")
@@ -22,13 +31,18 @@ UNIT = re.compile(rf"(?:1|{PRODUCT}|\({PRODUCT}\))(?:/(?:{FACTOR}|\({PRODUCT}\))
 ARROW = "Icon(graphics = {Polygon(points = {{-100, 100}, {100, 0}, {-100, -100}}, fillPattern = FillPattern.Solid)})"
 
 
-def with_block_names(controller: Controller, name: str) -> Controller:
-    """The controller with the names that its ports have in a block of this name."""
-    return controller.named(identifier, [*KEYWORDS, *OWN_NAMES, *RAMP_NAMES, "FillPattern", *CONNECTORS, name])
+def make_block(export: Export) -> ExportedFiles:
+    """Make a Modelica block that is named like its file. Raises ConfigError."""
+    name = export.out.stem
+    if not NAME.fullmatch(name) or name in KEYWORDS:
+        raise ConfigError("out", str(export.out), "a file that is named like a Modelica block, such as Controller.mo")
+    reserved = [*KEYWORDS, *OWN_NAMES, *RAMP_NAMES, "FillPattern", *CONNECTORS, name]
+    controller = Controller.from_export(export).named(identifier, reserved)
+    return ExportedFiles([_block_text(controller, name).encode()], port_notes(controller))
 
 
-def block_text(controller: Controller, name: str) -> str:
-    """The content of the file. The controller's ports have their names."""
+def _block_text(controller: Controller, name: str) -> str:
+    """Write the file's content, for a controller whose ports have their names."""
     prefix, source = _isolated(controller.source + filled("block.c", controller.fields))
     measured = [f"pre({port.name})" for port in controller.measurements]
     outputs = [f"{port.name} = {_output(port, place)};" for place, port in enumerate(controller.outputs, 1)]
@@ -57,7 +71,7 @@ def _output(port: Port, place: int) -> str:
 
 
 def _isolated(source: str) -> tuple[str, str]:
-    """A prefix, and the source with it before all global names: tools put the C of all blocks into one file."""
+    """Return a prefix, and the source with it before all global names: tools join the C of all blocks in one file."""
     prefix = f"gala_{hashlib.sha256(source.encode()).hexdigest()[:12]}"
     defined = re.findall(r"^(?:static [\w ]+?|typedef \w+|#define) (\w+)\b(?=[(\[;]| \S+$)", source, re.MULTILINE)
     names = re.compile(rf"\b(?:{'|'.join(defined)})\b")
@@ -67,7 +81,7 @@ def _isolated(source: str) -> tuple[str, str]:
 
 
 def _ports(ports: Sequence[Port], side: str, left: int) -> Iterator[str]:
-    """The declarations of one side's connectors, which connect to those of the standard library."""
+    """Declare one side's connectors, which connect to those of the standard library."""
     for kind in dict.fromkeys(port.kind for port in ports):
         yield f"connector {kind}{side} = {side.lower()} {kind} annotation({ARROW});"
     for place, port in enumerate(ports):

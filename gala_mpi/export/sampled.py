@@ -1,36 +1,136 @@
-"""Writing a controller that samples and holds by itself: an FMU, or a Modelica block. Local."""
+"""A policy as a sampled controller with named ports: what the FMU and the Modelica block have in common."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
+import math
+import re
+import unicodedata
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
-from gala_mpi.export.controller import Controller, Port
-from gala_mpi.export.destination import write_exports
-from gala_mpi.export.fmu.archive import fmu_bytes, with_fmu_names
-from gala_mpi.export.modelica import block_text, with_block_names
-from gala_mpi.export.modelica_names import identifier
-from gala_mpi.signals import Signal
+import numpy as np
+
+from gala_mpi.control.controllers import action_bounds
+from gala_mpi.control.stages import base_signals
+from gala_mpi.envs.spaces import UNBOUNDED, Actions
+from gala_mpi.errors import ConfigError
+from gala_mpi.export.c_source import filled, policy_source
+from gala_mpi.export.destination import Export
+from gala_mpi.settings.action_changes import UNLIMITED
+from gala_mpi.signals import Signal, distinct
 
 MOST_NAMES = 12
+PREFIX = "policy"
+INT32 = np.iinfo(np.int32)
 
 
-def write_fmu(out: Path, controller: Controller, version: int) -> list[str]:
-    """Write an FMU of this FMI version; returns notes for its user. Raises ConfigError."""
-    controller = with_fmu_names(controller)
-    data, binary = fmu_bytes(controller, identifier(out.stem), version)
-    write_exports({out: data})
-    return [f"FMI {version}, for co-simulation and model exchange", binary, *_notes(controller)]
+@dataclass(frozen=True)
+class Port:
+    """An input or an output. `kind` is Real, Integer or Boolean. An output holds `start` until the first sample."""
+
+    signal: Signal
+    kind: str = "Real"
+    start: float = 0.0
+    low: float | None = None
+    high: float | None = None
+    name: str = ""
+    """Its name in the file, once `Controller.named` has given it one."""
+
+    @property
+    def ramps(self) -> bool:
+        """Whether this output moves linearly to each new action during a period."""
+        return self.signal.ramp_from is not None
 
 
-def write_block(out: Path, controller: Controller) -> list[str]:
-    """Write a Modelica block that is named like the file; returns notes for its user. Raises ConfigError."""
-    controller = with_block_names(controller, out.stem)
-    write_exports({out: block_text(controller, out.stem).encode()})
-    return _notes(controller)
+@dataclass(frozen=True)
+class Controller:
+    """The ports of a controller, and its C source, in which all functions are static.
+
+    `base_inputs` are the action of the base controller, if the policy corrects one; outputs are then the corrected
+    action. `fields` are those of the templates.
+    """
+
+    period_s: float
+    measurements: tuple[Port, ...]
+    base_inputs: tuple[Port, ...]
+    masks: tuple[Port, ...]
+    outputs: tuple[Port, ...]
+    fields: dict[str, object]
+    source: str
+    most_changes: tuple[float, ...] = ()
+    """The rate limit of each output, if any has one."""
+
+    @classmethod
+    def from_export(cls, export: Export) -> Controller:
+        """Make the controller of an export that has a period. Raises ConfigError if C cannot hold it."""
+        config = export.config
+        stages = export.stages
+        period_s = export.period_s
+        assert period_s is not None
+        fields, source = policy_source(PREFIX, config, export.policy, stages, static=True)
+        fields["period"] = repr(period_s)
+        measured = stages.measured
+        actions = stages.applied
+        low, high = (np.ravel(bound).astype(float) for bound in action_bounds(actions))
+        starts = stages.limit.initial if stages.limit else np.clip(0, low, high)
+        mask_width = sum(actions.choices) if config.environment.action_masks else 0
+        return cls(
+            period_s,
+            measurements=tuple(Port(measured.signal(column)) for column in range(math.prod(measured.shape))),
+            base_inputs=tuple(map(Port, base_signals(actions))) if stages.correction else (),
+            masks=tuple(Port(Signal(f"action_mask[{index}]"), "Boolean", 1) for index in range(mask_width)),
+            outputs=tuple(
+                _output(actions, index, *ends) for index, ends in enumerate(zip(starts, low, high, strict=True))
+            ),
+            fields=fields,
+            source=source + filled("sample.c", fields),
+            most_changes=tuple(stages.limit.most.tolist()) if stages.limit else (),
+        )
+
+    @property
+    def inputs(self) -> tuple[Port, ...]:
+        """All inputs, in the order of the C function's arguments."""
+        return (*self.measurements, *self.base_inputs, *self.masks)
+
+    @property
+    def limits(self) -> str:
+        """The rate limits in words, by the names of the ports; empty without any."""
+        pairs = zip(self.outputs, self.most_changes, strict=False)
+        each = [f"{port.name} by at most {most:g}" for port, most in pairs if most < UNLIMITED]
+        return f"a sample changes {', '.join(each)}" if each else ""
+
+    def named(self, spell: Callable[[str], str], reserved: Iterable[str]) -> Controller:
+        """Give each port a unique name, which `spell` makes of its signal's. Namesakes are numbered."""
+        # Outputs come first: an action that is also observed keeps its name.
+        groups = {side: getattr(self, side) for side in ("outputs", "measurements", "base_inputs", "masks")}
+        spelled = [spell(port.signal.name) for ports in groups.values() for port in ports]
+        names = iter(distinct(spelled, reserved))
+        renamed: dict[str, Any] = {
+            side: tuple(replace(port, name=next(names)) for port in ports) for side, ports in groups.items()
+        }
+        return replace(self, **renamed)
 
 
-def _notes(controller: Controller) -> list[str]:
+def _output(actions: Actions, index: int, start: float, low: float, high: float) -> Port:
+    signal = actions.signal(index)
+    if not (actions.choices or signal.whole):
+        least, greatest = (float(bound) if abs(bound) < UNBOUNDED else None for bound in (low, high))
+        return Port(signal, "Real", float(start) if signal.ramp_from is None else signal.ramp_from, least, greatest)
+    if low < INT32.min or high > INT32.max:
+        raise ConfigError.because("out", f"{actions.element(index)} exceeds an integer of 32 bits; export to C instead")
+    return Port(signal, "Integer", round(start), round(low), round(high))
+
+
+def identifier(text: str) -> str:
+    """Spell a text as a name of C and Modelica: drum_p for "drum.p", and observation_0 for "observation[0]"."""
+    letters = "".join(one for one in unicodedata.normalize("NFKD", text) if not unicodedata.combining(one))
+    name = re.sub(r"[^A-Za-z0-9_]+", "_", letters).strip("_")
+    return name if name[:1].isalpha() else f"x_{name}".rstrip("_")
+
+
+def port_notes(controller: Controller) -> list[str]:
+    """Tell the user of the file what its ports are, and how they behave."""
     between = "ramps" if any(port.ramps for port in controller.outputs) else "holds"
     notes = [
         f"takes {_listed(controller.measurements)}",

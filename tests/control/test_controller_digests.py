@@ -1,8 +1,9 @@
-"""An edit of a base controller's code or gains is noticed wherever a run loads it again, and no other edit is."""
+"""An edit of a base controller's files or gains is noticed wherever a run loads it again, but not one of comments."""
 
 import linecache
 import re
 import sys
+import types
 from contextlib import nullcontext
 from dataclasses import replace
 from importlib import import_module
@@ -11,13 +12,15 @@ import pytest
 from learned import Alone
 
 import gala_mpi
-from gala_mpi.control.controller_digests import check_unedited, digests_of
+from gala_mpi.control.controller_digests import digest_controller
 from gala_mpi.errors import UsageError
+from gala_mpi.evaluation.policy import check_unedited
 from gala_mpi.runs.controller_file import CONTROLLER_FILE, write_digests
 from gala_mpi.runs.run_folder import create_run
 from gala_mpi.settings import EnvironmentConfig, RecordConfig, RunConfig, TrainConfig
 from gala_mpi.train.assembly.replay import load_prior
 from gala_mpi.train.assembly.replayed_controllers import controller_differences
+from gala_mpi.user_code import provide, withdraw
 
 SOURCES = {
     "edited_law.py": '''
@@ -38,8 +41,6 @@ class PI(Base):
         """The law."""
         LOG.append(1)
         return limited(edited_gains.KP * self.weights @ observation + self.bias)  # a remark
-def unrelated():
-    return 17
 def make(gain):
     return lambda observation: gain * observation[0]
 closure = make(0.75)
@@ -89,24 +90,23 @@ def edit(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "old", "new", "part"),
     [
-        ("PI", "+ self.bias", "- self.bias", "__call__()"),
-        ("PI", "1.5", "1.25", "LIMIT"),
-        ("PI", "-LIMIT", "0", "limited()"),
-        ("PI", "0.25, 0.0", "0.25, 0.5", "Base.weights"),
+        ("PI", "+ self.bias", "- self.bias", "edited_law.py"),
+        ("PI", "1.5", "1.25", "edited_law.py"),
+        ("PI", "-LIMIT", "0", "edited_law.py"),
+        ("PI", "0.25, 0.0", "0.25, 0.5", "edited_law.py"),
         ("PI", "0.125", "0.5", "self.ki"),
-        ("PI", "2.5", "2", "edited_gains.KP"),
+        ("PI", "2.5", "2", "edited_gains.py"),
         ("PI", "0.03125", "0", "self.bias"),
         ("tuned", "0.0625", "1", "self.ki"),
-        ("closure", "0.75", "1", "gain"),
-        ("closure", "observation[0]", "observation[1]", "<lambda>"),
-        ("bound", "0.375", "1", "the controller"),
+        ("closure", "0.75", "1", "self.gain"),
+        ("closure", "observation[0]", "observation[1]", "edited_law.py"),
+        ("bound", "0.375", "1", "self.0"),
         ("PI", "a remark", "another\n\n", None),
         ("PI", "The law.", "Proportional.", None),
-        ("PI", "return 17", "return 18", None),
     ],
 )
-def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, name, old, new, part):
-    write_digests(tmp_path, digests_of(f"edited_law:{name}"))
+def test_an_edit_of_its_files_or_gains_is_named(edit, tmp_path, name, old, new, part):
+    write_digests(tmp_path, digest_controller(f"edited_law:{name}"))
     edit(old, new)
     with pytest.raises(UsageError, match=re.escape(part)) if part else nullcontext():
         check_unedited(tmp_path, f"edited_law:{name}")
@@ -114,21 +114,54 @@ def test_only_an_edit_of_what_it_uses_is_named(edit, tmp_path, name, old, new, p
 
 @pytest.mark.parametrize("name", ["edited_law:PI", "edited_law:integrating", "edited_law:integrator"])
 def test_a_log_that_fills_or_a_state_that_moves_is_no_edit(edit, tmp_path, name):
-    write_digests(tmp_path, digests_of(name))
+    write_digests(tmp_path, digest_controller(name))
     sys.modules["edited_law"].PI()([0, 0, 0])
     sys.modules["edited_law"].integrating([1, 0, 0])
     sys.modules["edited_law"].integrator([1, 0, 0])
-    assert check_unedited(tmp_path, name) == digests_of(name)
+    assert check_unedited(tmp_path, name) == digest_controller(name)
 
 
 def test_an_object_that_was_used_before_training_matches_a_new_one_but_not_another_gain(edit, tmp_path):
     import_module("edited_law").integrator([1, 0, 0])
-    write_digests(tmp_path, digests_of("edited_law:integrator"))
+    write_digests(tmp_path, digest_controller("edited_law:integrator"))
     edit()
     check_unedited(tmp_path, "edited_law:integrator")
     import_module("edited_law").integrator.gain = 2
     with pytest.raises(UsageError, match=r"self\.gain"):
         check_unedited(tmp_path, "edited_law:integrator")
+
+
+SCRIPT = """
+KP = 2.5
+BUDGET = 1000
+def limited(value):
+    return min(value, 1.5)
+def control(observation):
+    return limited(KP * observation[0])
+"""
+
+
+@pytest.mark.parametrize(("old", "new", "part"), [("2.5", "3", "KP"), ("1.5", "2", "limited"), ("1000", "2000", None)])
+def test_of_a_script_only_what_the_controller_uses_counts(tmp_path, monkeypatch, old, new, part):
+    def with_script(text, use):
+        (path := tmp_path / "script.py").write_text(text)
+        linecache.clearcache()
+        monkeypatch.setitem(sys.modules, "__main__", script := types.ModuleType("__main__"))
+        exec(compile(text, path, "exec"), vars(script))
+        name = provide(script.control)
+        try:
+            return use(name)
+        finally:
+            withdraw(name)
+
+    write_digests(tmp_path, with_script(SCRIPT, digest_controller))
+    with pytest.raises(UsageError, match=f"of {part}") if part else nullcontext():
+        with_script(SCRIPT.replace(old, new), lambda name: check_unedited(tmp_path, name))
+
+
+def test_digests_of_the_earlier_kind_refuse_nothing(edit, tmp_path):
+    write_digests(tmp_path, dict.fromkeys(["the controller", "self.ki", "__call__()", "LIMIT"], "0123456789abcdef"))
+    assert check_unedited(tmp_path, "edited_law:PI") == digest_controller("edited_law:PI")
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])
@@ -141,7 +174,7 @@ def test_a_damaged_or_newer_record_is_one_line(edit, tmp_path, text):
 def test_replay_from_notices_another_controller(edit, tmp_path, caplog):
     own = EnvironmentConfig("Pendulum-v1", base_controller="edited_law:PI")
     earlier = create_run(TrainConfig(environment=own, record=RecordConfig(out=tmp_path / "earlier")), ALONE)
-    write_digests(earlier.folder, digests_of("edited_law:PI"))
+    write_digests(earlier.folder, digest_controller("edited_law:PI"))
 
     def said(source=earlier.folder, **changes):
         return controller_differences(source, replace(own, **changes))
@@ -153,8 +186,8 @@ def test_replay_from_notices_another_controller(edit, tmp_path, caplog):
     edit("2.5", "3")
     new = RunConfig(replay_from=(str(earlier.folder),))
     with pytest.raises(UsageError, match="has been edited"):
-        load_prior(TrainConfig(new, own), None, 10)
-    assert load_prior(TrainConfig(replace(new, resume=tmp_path), own), None, 10) == ([], [])
+        load_prior(TrainConfig(run=new, environment=own), None, 10)
+    assert load_prior(TrainConfig(run=replace(new, resume=tmp_path), environment=own), None, 10) == ([], [])
     assert "continues without it" in caplog.text
 
 

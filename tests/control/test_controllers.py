@@ -27,7 +27,7 @@ ONES = np.ones((4, 1), np.float32)
 def made(code, seen=LINE, taken=LINE, count=4):
     name = provide(code)
     try:
-        return Controllers("base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count)
+        return Controllers("base_controller", name, Observations.of(seen), Actions.of(taken, scaled=True), count=count)
     finally:
         withdraw(name)
 
@@ -196,10 +196,48 @@ def test_each_row_has_its_own_state_until_its_episode_ends(code):
     controllers = made(code)
     assert controllers.act(ONES * [[1], [2], [3], [4]]).ravel().tolist() == [1, 2, 3, 4]
     controllers.forget(np.array([True, False]), slice(2, 4))
-    assert controllers.act(ONES[:2], slice(2, 4)).ravel().tolist() == [1, 5]
+    assert controllers.act(ONES[:2], rows=slice(2, 4)).ravel().tolist() == [1, 5]
     assert controllers.act(ONES, where=np.array([True, False, True, True])).ravel().tolist() == [2, 0, 2, 6]
     assert controllers.act(ONES).ravel().tolist() == [3, 3, 3, 7]
     assert not TERMS and total == 0
+
+
+def test_state_in_a_helper_module_is_not_shared_and_no_module_is_run_again(tmp_path, monkeypatch, capsys):
+    sources = {
+        "summing_helper": "print('imported')\ntotal = 0\nTERMS = []\ndef abs(term):\n    return term",
+        "summing_law": """
+import summing_helper
+from summing_helper import TERMS, abs
+def by_attribute(observation):
+    summing_helper.total += observation[0]
+    return summing_helper.total
+def by_two_names(observation):
+    class Local:
+        terms = TERMS
+    Local.terms.append(abs(observation[0]))
+    return sum(summing_helper.TERMS)
+def by_late_import(observation):
+    from summing_helper import TERMS
+    TERMS.append(observation[0])
+    return sum(TERMS)
+""",
+    }
+    monkeypatch.syspath_prepend(tmp_path)
+    for name, text in sources.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    for name in ("by_attribute", "by_two_names", "by_late_import"):
+        controllers = Controllers("baseline", f"summing_law:{name}", Observations.of(LINE), Actions.of(LINE), count=4)
+        controllers.act(ONES * [[-1], [2], [3], [4]])
+        controllers.forget(np.array([False, False, True, False]))
+        assert controllers.act(ONES).ravel().tolist() == [0, 3, 1, 5]
+    assert capsys.readouterr().out == "imported\n" and not sys.modules["summing_helper"].TERMS
+
+
+def test_a_controller_may_hold_another_isolated_one():
+    inner = made(with_number, count=1)
+    controllers = made(lambda observation: inner.act(observation[None])[0])
+    controllers.act(ONES * [[1], [2], [3], [4]])
+    assert controllers.act(ONES).ravel().tolist() == [2, 3, 4, 5]
 
 
 def test_a_random_controller_draws_new_numbers_in_each_row_and_episode():
@@ -248,7 +286,9 @@ def test_threads_use_their_own_rows_at_the_same_time():
     controllers = made(Meeting)
 
     def play(first):
-        return [controllers.act(ONES[:2] * first + 1, slice(first, first + 2)) for _ in range(5)][-1].ravel().tolist()
+        return (
+            [controllers.act(ONES[:2] * first + 1, rows=slice(first, first + 2)) for _ in range(5)][-1].ravel().tolist()
+        )
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(play, [0, 2])) == [[5, 5], [15, 15]]
@@ -306,7 +346,7 @@ def test_a_fault_names_the_setting_in_one_line(code, space, word):
 
 def test_a_name_is_imported():
     spaces_ = Observations.of(LINE), Actions.of(LINE)
-    assert (Controllers("baseline", "operator:neg", *spaces_, 4).act(ONES) == -1).all()
+    assert (Controllers("baseline", "operator:neg", *spaces_, count=4).act(ONES) == -1).all()
     for name in ("operator", "operator:missing", "math:pi", "no_such_module:pid", "pid.py:pid"):
         with pytest.raises(ConfigError, match=r"^--baseline: "):
-            Controllers("baseline", name, *spaces_, 1)
+            Controllers("baseline", name, *spaces_, count=1)

@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 from gymnasium.spaces import Box, Dict, Discrete, Tuple
 
-from gala_mpi.control.corrected import Correction
 from gala_mpi.control.policy_view import policy_view
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.control.stages import Correction
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.envs.vector_env import SerialVectorEnv
@@ -46,7 +46,7 @@ class Sum:
 
 
 def test_actions_observations_and_transitions_over_the_end_of_an_episode():
-    raw = Simulators(SerialVectorEnv([lambda: Counter(False), lambda: Counter(True)]), scale_actions=True)
+    raw = RankSimulators(SerialVectorEnv([lambda: Counter(False), lambda: Counter(True)]), scale_actions=True)
     simulators = policy_view(CONFIG, raw)
     simulators.transcriber = Transcriber(transition_type(simulators.observations, simulators.actions), 2)
     assert simulators.reset(0).tolist() == [[1, 9]] * 2 and simulators.state() is None
@@ -67,7 +67,7 @@ def test_actions_observations_and_transitions_over_the_end_of_an_episode():
 def test_the_controllers_action_comes_last_in_any_space(seen):
     observations = Observations.of(seen)
     correction, row = Correction(CONFIG, observations, Actions.of(VALVE)), observations.encode(seen.sample())
-    shown = correction.shown(row[None], np.float32([[12.5]]))
+    shown = correction.observe(None, row[None], np.float32([[12.5]]))
     assert shown.tolist() == [[*row.ravel().tolist(), 12.5]] and shown.shape[1:] == correction.observations.shape
     assert correction.observations.bounds[:, -1].tolist() == [0, 100]
 
@@ -76,7 +76,9 @@ def test_the_controllers_action_comes_last_in_any_space(seen):
 @pytest.mark.parametrize(("kind", "value"), [(np.float64, 101325.002), (np.int64, 2**24 + 1)])
 def test_a_box_keeps_its_precision_in_any_shape(shape, kind, value):
     correction = Correction(CONFIG, Observations.of(Box(0, 2**30, shape, kind)), Actions.of(VALVE))
-    assert correction.shown(np.full((1, *shape), value, kind), np.float32([[3]])).tolist() == [[value] * 4 + [3]]
+    assert correction.observe(None, np.full((1, *shape), value, kind), np.float32([[3]])).tolist() == [
+        [value] * 4 + [3]
+    ]
     assert transition_type(correction.observations, correction.actions)["observation"].base == np.float64
 
 

@@ -139,8 +139,8 @@ def test_a_policy_without_memory_gets_a_history():
 
 def test_a_reward_formula_does_not_hold_for_disturbed_signals(task):
     config = EnvironmentConfig(env=str(task().file.path))
-    assert kind_of(config).known_reward().term is not None
-    assert kind_of(replace(config, disturb=True)).known_reward().term is None
+    assert kind_of(config).describe().known_reward.term is not None
+    assert kind_of(replace(config, disturb=True)).describe().known_reward.term is None
 
 
 @pytest.mark.extended

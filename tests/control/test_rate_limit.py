@@ -8,9 +8,10 @@ import pytest
 from gymnasium.spaces import Box, Discrete
 from hidden_speed import Cart
 
+from gala_mpi.control.arrays import to_pairs
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.control.rate_limit import limit_lines
-from gala_mpi.control.stages import Stages
+from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import Transcriber
@@ -53,23 +54,23 @@ def limit_of(space, most, initial=()):
 @pytest.mark.parametrize(("low", "high", "initial"), [(-1, 1, 0.3), (0, 4, 0), (-np.inf, np.inf, -0.7)])
 def test_rounding_never_exceeds_the_limit_or_the_bounds(dtype, low, high, initial):
     limit = limit_of(Box(low, high, (2, 1), dtype), (0.7,), (initial,))
-    generator, states, last = np.random.default_rng(0), limit.start(50), dtype(initial)
+    generator, states, last = np.random.default_rng(0), np.zeros((50, limit.state_size), np.float32), dtype(initial)
     for _ in range(30):
         targets = generator.normal(0, 2, (50, 2, 1)).astype(dtype)
-        taken = limit.towards(states, targets)
+        taken, states = limit.actuate(states, targets)
         changes = np.abs(taken.astype(np.longdouble) - last)
         assert taken.dtype == dtype and ((changes <= 0.7) & (low <= taken) & (taken <= high)).all()
         assert changes.max() == pytest.approx(0.7, rel=max(20 * float(np.finfo(dtype).eps), 1e-12))
         near = np.abs(targets.clip(low, high) - last) < 0.6
         assert (taken[near] == targets.clip(low, high)[near]).all()
-        states, last = limit.after(taken), taken
+        last = taken
 
 
 def test_small_moves_on_a_large_offset_add_up_in_float64():
     limit = limit_of(Box(0, 2e5, (1,), np.float64), (1e-3,))
-    states = limit.after(np.array([[101325.0]]))
+    states = to_pairs(np.array([[101325.0]]))
     for _ in range(10):
-        states = limit.after(limit.towards(states, np.array([[2e5]])))
+        _, states = limit.actuate(states, np.array([[2e5]]))
     assert limit.last(states) == pytest.approx(101325.01, abs=1e-7)
 
 
@@ -78,7 +79,7 @@ def test_an_actuator_without_a_limit_gets_its_action_itself():
     assert stages.actions.space == Box(np.float32([-2, 10, 10]), np.float32([2, 50, 50]))
     inputs = stages.observe(stages.start(1), np.zeros((1, 1)), None)
     assert inputs.tolist() == [[0, 10, 10, 10]]
-    applied, _ = stages.act(stages.start(1), inputs, None, stages.actions.decode(np.float32([[0.5, 1, 0]])))
+    applied, _ = stages.act(stages.start(1), stages.actions.decode(np.float32([[0.5, 1, 0]])), Decision(inputs, None))
     assert applied.tolist() == [[11, 50, 30]]
 
 

@@ -7,18 +7,17 @@ import numpy as np
 import onnxruntime
 import pytest
 import torch
+from commands import run_eval
+from commands import run_export as export
 from conftest import SUPPORT, either
-from learned import Alone, Patient
 from masked_tasks import Strict, team
 from several import train_all
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.masks import Masked
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.eval import command
 from gala_mpi.evaluation.evaluation import evaluate
 from gala_mpi.evaluation.trained import load_policy
-from gala_mpi.export.command import report as export
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
@@ -66,10 +65,10 @@ def test_loss_and_entropy_are_those_of_the_allowed_actions(core, several):
     """Two of each component are allowed, and a new policy is almost uniform."""
     simulators = simulators_of("choices=[3,4]")
     policy = make_policy(PolicyConfig(core=core), simulators.observations, simulators.actions, drawn_by(0))
-    rollout = Collector(simulators, policy, 12, 0, drawn_by(1), several=several).collect()
-    rows = next(rollout.split(2)) if several else None
-    log_probs, _, entropies = rollout.evaluate(rows)
-    for found in (-log_probs, entropies, -rollout.taken()[0]):
+    collector = Collector(simulators, policy, 12, 0, drawn_by(1), several=several)
+    log_probs, _, entropies = collector.collect().evaluate()
+    acting = [-collector.transitions(0, 12).log_probs] if several else []
+    for found in (-log_probs, entropies, *acting):
         np.testing.assert_allclose(found.detach(), math.log(4), atol=0.05)
     (log_probs.sum() + entropies.sum()).backward()
     assert all(one.grad.isfinite().all() for one in policy.parameters())
@@ -102,11 +101,10 @@ def test_predict_finds_a_mask_in_the_observation(runs):
 
 @pytest.mark.extended
 def test_agents_are_evaluated_recorded_and_exported(runs, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.setenv("SDL_VIDEODRIVER", "dummy")
     run = [str(runs / "team"), "--env", TEAM]
     files = ["--video", str(tmp_path / "a.gif"), "--csv", str(tmp_path / "a.csv")]
-    assert command.run([*run, "--episodes", "9", "--log-info", "=steps", *files], Alone()) == 0
+    assert run_eval([*run, "--episodes", "9", "--log-info", "=steps", *files]) == 0
     assert "mean is_success" in capsys.readouterr().out and (tmp_path / "a.gif").stat().st_size
     rows = list(csv.DictReader((tmp_path / "a.csv").read_text().splitlines()))
     found = evaluate(runs / "team", team, episodes=9, simulators=1)

@@ -10,8 +10,8 @@ from gymnasium.spaces import Box
 import gala_mpi
 from gala_mpi import Signal, Signals
 from gala_mpi.envs.spaces import Actions
-from gala_mpi.evaluation.actuation import Odometer, actuators_of
 from gala_mpi.evaluation.eval import report
+from gala_mpi.evaluation.measurements import ActuatorStatistics, summarise_actuators
 from gala_mpi.evaluation.protocol import PlayOptions, prepare
 
 
@@ -55,12 +55,12 @@ def test_discrete_actions_have_none():
 
 
 def test_only_agents_that_act_count_and_one_that_returns_has_not_moved():
-    odometer = Odometer(Actions.of(Box(-1, 1, (1,))), 3, agents=3)
+    statistics = ActuatorStatistics(Actions.of(Box(-1, 1, (1,))), 3, agents=3)
     for actions, valid, over in [
         ([0, 1, 1], [1, 1, 0], [0, 1, 1]),
         ([0.5, -1, -1], [1, 0, 0], [0, 1, 1]),
         ([0.25, 0, 1], [1, 1, 0], [1, 1, 1]),
     ]:
-        odometer.note(np.array(actions), np.bool_(valid), np.bool_(over))
-    (found,) = actuators_of([odometer.finish(0)])
+        statistics.note(np.array(actions), np.bool_(valid), np.bool_(over))
+    (found,) = summarise_actuators([statistics.finish(0)])
     assert (found.travel, found.largest_change, found.at_bound) == pytest.approx((0.75 / 2, 0.5, 1 / 5))

@@ -9,16 +9,15 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from commands import run_eval
+from commands import run_export as export
 from conftest import ROOT, Mpi, Once, either, finish, kill, wait_while_running
-from learned import Alone, Patient
 from several import train_all
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.evaluation.eval import command
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.export.command import report as export
 from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, CheckpointFolder, read
 
 pytestmark = pytest.mark.job
@@ -52,10 +51,9 @@ def runs(once: Once) -> Path:
 @pytest.fixture
 def evaluate(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
     """Evaluate a run in this process; its JSON."""
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
 
     def evaluated(run: Path, *args: str) -> dict[str, Any]:
-        assert command.run([str(run), *CODE.get(run.name, ()), "--json", *args], Alone()) == 0  # type: ignore[arg-type]
+        assert run_eval([str(run), *CODE.get(run.name, ()), "--json", *args]) == 0
         return json.loads(capsys.readouterr().out)
 
     return evaluated

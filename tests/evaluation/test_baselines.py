@@ -11,25 +11,24 @@ import gymnasium
 import ledgers
 import numpy as np
 import pytest
+from commands import run_eval
 from conftest import ROOT, SUPPORT
-from learned import Alone, Patient, learned_run
+from learned import learned_run
 from played_by_ranks import played_by_ranks
 from scipy import stats
 
 import gala_mpi
 from gala_mpi.cli import main as cli
+from gala_mpi.control.baselines import make_baseline
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.transitions import Transcriber, transition_type
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.baselines import make_baseline
-from gala_mpi.evaluation.comparison import store_comparison
 from gala_mpi.evaluation.episodes import PlayedEpisode, Round, rounds, seeds
 from gala_mpi.evaluation.estimates import difference
-from gala_mpi.evaluation.eval import command
-from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.evaluation.eval.command import EvalOptions
 from gala_mpi.evaluation.evaluator import CaseResult
 from gala_mpi.evaluation.protocol import prepare
-from gala_mpi.evaluation.results import caveats, summarise
+from gala_mpi.evaluation.results import caveats, store_comparison, summarise
 from gala_mpi.runs import comparisons
 from gala_mpi.runs.run_folder import run_id_of
 from gala_mpi.settings import EnvironmentConfig
@@ -60,11 +59,10 @@ def tanks(episodes, seed=1):
 
 @pytest.fixture
 def evaluate(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.chdir(tmp_path)
 
     def evaluated(*args):
-        assert command.run(list(map(str, args)), Alone()) == 0
+        assert run_eval(args) == 0
         return capsys.readouterr().out
 
     return evaluated
@@ -167,7 +165,7 @@ def test_a_restart_begins_the_controller_and_the_trajectory_anew(tmp_path, monke
 
 
 def test_the_list_of_commands_leads_to_baselines_and_the_analysis():
-    assert all(word in cli.HELP_OF_ALL for word in ("--baseline", "gala-mpi report", "gala-mpi-analysis"))
+    assert all(word in cli.overview() for word in ("--baseline", "gala-mpi report", "gala-mpi-analysis"))
 
 
 def test_a_run_keeps_its_comparison_and_its_own_episodes(evaluate, run):

@@ -13,6 +13,7 @@ from learned import Patient
 from solver_programs import beside, built_jets
 
 from gala_mpi import ConfigError, Signal, Signals, output
+from gala_mpi.cli.main import parse_options
 from gala_mpi.evaluation.check import command, trials
 from gala_mpi.user_code import provide, withdraw
 
@@ -68,7 +69,7 @@ def check(monkeypatch):
     def run(*args, **kwargs):
         Tank.clock = 0.0
         words = [word for key, value in kwargs.items() for word in ("--env-kwargs", f"{key}={value}")]
-        command.check(["--env", name, *words, *args], Patient(), lambda: Tank.clock)
+        command.check(parse_options("check", ["--env", name, *words, *args]), Patient(), lambda: Tank.clock)
         return said[-1]
 
     run.said = said
@@ -146,7 +147,7 @@ def test_a_failure_comes_after_the_measurements(check):
 @pytest.mark.parametrize("args", [[], ["--env", "Nothing-v0"], ["--env", "CartPole-v1", "--time-limit-s", "0"]])
 def test_bad_options_are_refused(args):
     with pytest.raises(ConfigError):
-        command.check(args, Patient())
+        command.check(parse_options("check", args), Patient())
 
 
 @pytest.mark.extended
@@ -166,7 +167,7 @@ def test_sound_tasks_raise_no_alarm(args, monkeypatch):
     said = []
     monkeypatch.setattr(output, "say", said.append)
     monkeypatch.syspath_prepend(ROOT / "examples")
-    command.check(args.split(), Patient(), lambda: 0.0)
+    command.check(parse_options("check", args.split()), Patient(), lambda: 0.0)
     assert "repeats   yes" in said[0]
     assert not warnings_of(said[0])
 
@@ -189,7 +190,7 @@ def test_a_task_file_whose_end_is_free_is_judged_by_its_own_duration(tmp_path, m
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
     task = tank_fmu.write_task(tmp_path, duration="30", end_when='"level > 50"')
-    command.check(["--env", str(task)], Patient(), lambda: 0.0)
+    command.check(parse_options("check", ["--env", str(task)]), Patient(), lambda: 0.0)
     assert re.search(r"^level \[m\] .*^warning: failing early pays.* while 60 steps", said[0], re.M | re.S)
 
 
@@ -202,7 +203,7 @@ def test_the_rate_limit_of_a_task_file_holds(tmp_path, monkeypatch):
     tank_fmu = pytest.importorskip("tank_fmu")
     tank_fmu.write_fmu(tmp_path / "tank.fmu")
     task = tank_fmu.write_task(tmp_path, actions="{ inflow = [1, 50] }", max_rates="{ inflow = 2 }")
-    command.check(["--env", str(task)], Patient(), lambda: 0.0)
+    command.check(parse_options("check", ["--env", str(task)]), Patient(), lambda: 0.0)
     assert "at most 1 in a step" in said[0] and re.search(r"^repeats +yes", said[0], re.M)
     # An episode has four steps, which lead nowhere near the upper bound.
     ((least, greatest),) = re.findall(r"^.*inflow.* (\S+) +(\S+)$", said[0], re.M)

@@ -15,20 +15,20 @@ import gymnasium
 import numpy as np
 import pytest
 import torch
+from commands import run_eval
+from commands import run_export as export
 from conftest import Mpi, Once
-from learned import Alone, Patient, learned_run
+from learned import learned_run
 
-from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.control.baselines import make_baseline
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.making import check_environment, make_simulators
+from gala_mpi.envs.pictures import Camera
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.baselines import make_baseline
 from gala_mpi.evaluation.episodes import Round, seeds
 from gala_mpi.evaluation.estimates import estimate
-from gala_mpi.evaluation.eval import command
-from gala_mpi.evaluation.eval.screens import Video, Window
-from gala_mpi.export.command import report as export
+from gala_mpi.evaluation.eval.video import LiveWindow, Video
 from gala_mpi.settings import EnvironmentConfig
 
 
@@ -44,11 +44,10 @@ def rows_of(path: Path) -> list[dict[str, str]]:
 @pytest.fixture
 def evaluate(run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
     """Evaluate the run in this process; what is printed, and the rows of the CSV."""
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
 
     def evaluated(*args: str) -> tuple[str, list[dict[str, str]]]:
         path = tmp_path / "games.csv"
-        assert command.run([str(run), "--csv", str(path), *args], Alone()) == 0  # type: ignore[arg-type]
+        assert run_eval([str(run), "--csv", str(path), *args]) == 0
         return capsys.readouterr().out, rows_of(path)
 
     return evaluated
@@ -140,7 +139,7 @@ class Lasting(gymnasium.Env[Any, Any]):
 
 
 def test_each_simulator_plays_one_game_however_long() -> None:
-    simulators = Simulators(SerialVectorEnv([Lasting] * 8))
+    simulators = RankSimulators(SerialVectorEnv([Lasting] * 8))
     controller = make_baseline("random", simulators.observations, simulators.actions, 8)
     for block in range(3):
         first, _ = seeds(7, block)
@@ -159,7 +158,7 @@ def test_each_simulator_plays_one_game_however_long() -> None:
 def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
     """Sticky actions, no-ops and FIRE after a lost life included: else the twin emulators would part."""
     config = EnvironmentConfig(env="ALE/Breakout-v5", simulators=1, sticky_actions=0.25, clip_rewards=False)
-    plain, seen = make_simulators(config, 1), kind_of(config).view(make_simulators(config, 1, rendered=True))
+    plain, seen = make_simulators(config, 1), Camera(make_simulators(config, 1, rendered=True))
     assert np.array_equal(plain.reset(5), seen.simulators.reset(5))
     pictures = {seen.look().tobytes()}
     actions = np.random.default_rng(0).integers(0, 4, (400, 1, 1))
@@ -179,7 +178,7 @@ def test_an_atari_game_is_the_same_where_it_is_seen_in_colour() -> None:
 def test_pictures_of_real_numbers_are_seen() -> None:
     config = EnvironmentConfig(env="MinAtar/Breakout-v1", simulators=1)
     check_environment(config)
-    seen = kind_of(config).view(make_simulators(config, 1, rendered=True))
+    seen = Camera(make_simulators(config, 1, rendered=True))
     seen.simulators.reset(0)
     assert seen.look().shape == (10, 10, 3) and seen.look().max() > 100
     seen.simulators.close()
@@ -217,7 +216,7 @@ def test_a_window_shows_the_game_until_it_is_closed(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("SDL_VIDEODRIVER", "dummy")
     import pygame
 
-    window = Window("game", 1000)
+    window = LiveWindow("game", 1000)
     window.show(np.full((210, 160, 3), 7, np.uint8))
     assert pygame.display.get_surface().get_size() == (320, 420)
     assert pygame.display.get_surface().get_at((5, 5))[:3] == (7, 7, 7)

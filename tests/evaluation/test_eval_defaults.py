@@ -20,11 +20,13 @@ from gala_analysis.report import baselines
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.kinds.kind import EnvInfo, Traits
+from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
 from gala_mpi.runs.comparisons import read_comparisons
 from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.settings import EnvironmentConfig
 
 SECRET = "s3cr3t-t0ken"
 COMPILED = """
@@ -97,7 +99,8 @@ def test_episodes_that_only_begin_alike_all_count(arguments):
 
 @pytest.mark.parametrize("starts", [4, 11])
 def test_starts_that_are_known_are_played_once_unless_actions_are_random(starts, evaluate, monkeypatch):
-    monkeypatch.setattr(Kind, "evaluation_starts", starts)
+    kind = type(kind_of(EnvironmentConfig("vessels:Vessel")))
+    monkeypatch.setattr(kind, "describe", lambda self: EnvInfo(evaluation_starts=starts))
     result = compare(starts=starts)
     assert len(result.episodes) == result.distinct_episodes == starts
     options = "--env", "vessels:Vessel", "--env-kwargs", f"starts={starts}", "--baseline"
@@ -169,7 +172,7 @@ def test_a_controller_that_fails_more_often_is_never_better(evaluate, task):
 
 def test_the_report_does_not_let_a_failing_policy_beat_a_baseline(run, monkeypatch):
     failures = iter([True])
-    monkeypatch.setattr(Kind, "has_failed", lambda self, metrics: next(failures, False))
+    monkeypatch.setattr(Traits, "has_failed", lambda self, metrics: next(failures, False))
     result = gala_mpi.evaluate(run, baseline="random", episodes=8)
     assert result.differences["random"].low > 0 and result.outcomes == {"random": "fails more often"}
     findings = find(read_run(run), "run")

@@ -3,13 +3,12 @@
 import json
 
 import pytest
-from learned import Alone, Patient
+from commands import run_eval
 
 from gala_analysis.report import baselines, verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.evaluation.eval import command
 
 # Only the noise costs much: an untrained policy gets about 0 greedily, and about -3 by sampling.
 CALM = """
@@ -45,7 +44,6 @@ def test_the_greedy_score_decides_and_is_named(one_mpi, tmp_path, capsys, monkey
     assert found["steps"] == [64, 192, 192] and max(found["sampled"]) < -0.5 < found["greedy"][0]
     assert len(set(found["whole"])) == 3 and abs(found["best"] - max(found["whole"])) < 1e-9
 
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
     monkeypatch.syspath_prepend(tmp_path)
     for kind, flags, tone in (
         ("greedy", [], "good"),
@@ -53,7 +51,7 @@ def test_the_greedy_score_decides_and_is_named(one_mpi, tmp_path, capsys, monkey
         ("sampled", ["--no-greedy"], "bad"),
     ):
         args = [str(tmp_path / kind), "--env", "calm:Calm", "--baseline", "0.3", *flags]
-        assert command.run(args, Alone()) == 0
+        assert run_eval(args) == 0
         assert f"actions {kind}" in capsys.readouterr().out
         report = find(read_run(tmp_path / kind), kind)
         assert baselines.beats(report).tone == tone and f"{kind} actions" in baselines.beats(report).more

@@ -12,6 +12,7 @@ import gymnasium
 import numpy as np
 import pytest
 import torch
+from commands import run_export as export
 from conftest import ROOT, either
 from gymnasium import spaces
 from gymnasium.vector.utils import batch_space, iterate
@@ -23,7 +24,6 @@ from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.batches import observation_rows, unbatched
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.export.command import report as export
 
 SCRIPT = """
 import sys, gymnasium, torch, gala_mpi

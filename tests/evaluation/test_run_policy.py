@@ -6,12 +6,12 @@ import shutil
 
 import numpy as np
 import pytest
+from commands import run_export
 from conftest import SUPPORT, either
 from shifting_target import Target
 
 import gala_mpi
 from gala_mpi.errors import ConfigError
-from gala_mpi.export import command as export
 from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, encode, read
 from gala_mpi.runs.fall import FALL_FILE
 
@@ -48,7 +48,7 @@ def action_of(run, policy="auto"):
 
 
 def export_c(run, *options):
-    return export.report([str(run), "--env", "shifting_target:Target", "--out", str(run / "policy.c"), *options])
+    return run_export([str(run), "--env", "shifting_target:Target", "--out", str(run / "policy.c"), *options])
 
 
 def test_after_a_fall_every_command_takes_the_best_policy(runs):

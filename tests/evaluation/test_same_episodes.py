@@ -9,14 +9,13 @@ from dataclasses import replace
 import clocks
 import numpy as np
 import pytest
+from commands import run_eval
 from conftest import ROOT, SUPPORT
-from learned import Alone, Patient
 from played_by_ranks import played_by_ranks
 
 import gala_mpi
 from gala_mpi.evaluation.estimates import Estimate
-from gala_mpi.evaluation.eval import command
-from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.evaluation.eval.command import EvalOptions
 from gala_mpi.evaluation.protocol import prepare
 from gala_mpi.evaluation.results import summarise
 from gala_mpi.runs.transitions import examine, transition_files
@@ -88,10 +87,9 @@ def test_state_that_cannot_be_renewed_is_named(caplog):
 
 
 def test_a_deterministic_simulator_is_called_so(capsys, monkeypatch):
-    monkeypatch.setattr(command, "Watchdog", lambda name: Patient())
 
     def said(env, *args):
-        assert command.run(["--env", env, "--baseline", "0.3", "--episodes", "3", *args], Alone()) == 0
+        assert run_eval(["--env", env, "--baseline", "0.3", "--episodes", "3", *args]) == 0
         return capsys.readouterr().out
 
     others = "--baseline=0.30", "--baseline=zero", "--baseline=random"

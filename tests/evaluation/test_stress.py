@@ -1,8 +1,7 @@
-"""eval --stress: each disturbance does what it says, to all players alike, on any number of ranks."""
+"""eval --stress: each disturbance does what it says, to all controllers alike, on any number of ranks."""
 
 import json
 import shutil
-from dataclasses import replace
 
 import gymnasium
 import numpy as np
@@ -20,14 +19,15 @@ from gala_analysis.report import stress
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
+from gala_mpi.control.controllers import BatchController
 from gala_mpi.control.disturbances import Disturbance, Spread
+from gala_mpi.control.policy_view import DeployedController
+from gala_mpi.control.stages import Stages
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.baselines import Baseline
-from gala_mpi.evaluation.disturbances import Disturbed
+from gala_mpi.evaluation.cases import Tables
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.evaluation.eval import stress as stress_command
 from gala_mpi.settings import EnvironmentConfig
 
 RAMP = ["--env", "Ramp-v0", "--import", "ramps", "--episodes", "3", "--stress"]
@@ -101,18 +101,19 @@ def test_longer_episodes_start_where_they_fit_the_series(evaluate, task, caplog,
     assert ("episodes of 12 s start only within [10, 18] s" in caplog.text) == warns
 
 
-class Echo(Baseline):
+class Echo(BatchController):
     def act(self, observations, where):
         return observations.copy()
 
 
 def disturbed(deviations, rows, **strength):
     box = gymnasium.spaces.Box(-100, 100, (2,), np.float64)
-    player = Disturbed(
-        Echo(), Disturbance("", "", **strength), Observations.of(box), Actions.of(box), np.array(deviations)
+    stages = Stages(EnvironmentConfig(), Observations.of(box), Actions.of(box))
+    controller = DeployedController(
+        Echo(), stages, len(rows), disturbance=Disturbance("", "", **strength), deviations=np.array(deviations)
     )
-    player.begin(1, rows)
-    return player
+    controller.begin(1, rows)
+    return controller
 
 
 def test_noise_has_its_share_of_each_sensors_deviation_whoever_plays_beside():
@@ -124,11 +125,11 @@ def test_noise_has_its_share_of_each_sensors_deviation_whoever_plays_beside():
 
 
 def test_no_late_action_crosses_into_the_next_episode():
-    player = disturbed([0, 0], range(2), delay=2)
+    controller = disturbed([0, 0], range(2), delay=2)
     arrived = []
     for step in range(1, 7):
-        arrived.append(player.act(np.full((2, 2), float(step)), np.ones(2, bool))[:, 0].tolist())
-        player.forget(np.array([step == 3, False]))
+        arrived.append(controller.act(np.full((2, 2), float(step)), np.ones(2, bool))[:, 0].tolist())
+        controller.forget(np.array([step == 3, False]))
     assert np.transpose(arrived).tolist() == [[1, 1, 1, 4, 4, 4], [1, 1, 1, 2, 3, 4]]
 
 
@@ -183,7 +184,7 @@ def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
     assert still_open == [0, 2, 2, 0]
 
 
-@pytest.mark.parametrize("failing", ["report.as_text", "stress.make_plan"])
+@pytest.mark.parametrize("failing", ["eval.report.as_text", "cases.Tables.add_stress_test"])
 def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
     class Listening(Alone):
         def allgather(self, value):
@@ -194,7 +195,7 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
         raise UsageError("the task file is gone")
 
     heard = []
-    monkeypatch.setattr(f"gala_mpi.evaluation.eval.{failing}", refuse)
+    monkeypatch.setattr(f"gala_mpi.evaluation.{failing}", refuse)
     with pytest.raises(UsageError):
         evaluate(*QUICK, "--stress", comm=Listening())
     assert "is gone" in str(heard[-1])
@@ -249,22 +250,17 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
         shown.append(self.fraction)
         return np.array([0, self.fraction]), *step(self, action)[1:]
 
-    def plan(*args):
-        plans.append(make_plan(*args))
-        return replace(plans[0], cases=plans[0].cases[:1])
-
     step = ramps.Ramp.step
-    make_plan = stress_command.make_plan
     shown = []
-    plans = []
+    measured = []
     monkeypatch.setattr("gala_mpi.envs.making.disturb_each_other", lambda make: False)
     monkeypatch.setattr(ramps.Ramp, "step", steady)
-    monkeypatch.setattr(stress_command, "make_plan", plan)
+    monkeypatch.setattr(Tables, "add_stress_test", lambda self, simulators, deviations: measured.append(deviations))
     evaluate(*RAMP, "--baseline", "4", "--simulators", "2")
-    assert plans[0].cases[0].deviations == pytest.approx([0, np.std(shown[:15])])
+    assert measured[0] == pytest.approx([0, np.std(shown[:15])])
 
 
 def test_progress_does_not_count_the_episodes_of_baselines_as_those_of_a_policy(evaluate, monkeypatch):
-    monkeypatch.setattr("gala_mpi.evaluation.eval.progress.PROGRESS_EVERY_S", -1)
+    monkeypatch.setattr("gala_mpi.evaluation.eval.command.PROGRESS_EVERY_S", -1)
     said = evaluate(*QUICK, "--baseline", "1").err
     assert "2 of its 4 episodes, any baselines' included" in said and "rank 0" not in said

@@ -8,9 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageSequence
 
-from gala_mpi.envs.pictures import Shown
-from gala_mpi.evaluation.eval.screens import Video
-from gala_mpi.evaluation.eval.showing import Showing
+from gala_mpi.evaluation.eval.video import EpisodeViewer, Video
 
 
 @pytest.mark.parametrize("name", ["game.mp4", "game.gif"])
@@ -33,21 +31,22 @@ def test_an_encoder_that_takes_no_frame_is_given_up(program, tmp_path, monkeypat
     (ffmpeg := tmp_path / "ffmpeg").write_text(f"#!/bin/sh\n{program}\n")
     ffmpeg.chmod(0o755)
     monkeypatch.setenv("IMAGEIO_FFMPEG_EXE", str(ffmpeg))
-    monkeypatch.setattr("gala_mpi.evaluation.eval.encoder.TIMEOUT_S", 0.5)
+    monkeypatch.setattr("gala_mpi.evaluation.eval.video.TIMEOUT_S", 0.5)
     film = Video(tmp_path / "game.mp4", 30)
     film.show(np.zeros((1000, 1000, 3), np.uint8))
     assert film.broken and list(tmp_path.iterdir()) == [ffmpeg]
 
 
 def test_frames_of_changing_size_are_scaled_to_the_first(tmp_path):
-    options = SimpleNamespace(video=tmp_path / "game.mp4", watch=False)
-    showing = Showing(options, "plot", Shown(None, lambda: picture, lambda: 30))
+    video = tmp_path / "game.mp4"
+    camera = SimpleNamespace(look=lambda: picture, per_second=30, stop=lambda: None)
+    showing = EpisodeViewer(camera, "plot", video=video, watch=False)
     for size in (400, 400), (400, 404), (190, 380):
         picture = np.zeros((*size, 3), np.uint8)
         picture[:, size[1] // 2 :] = 255
         showing.show()
     showing.close(whole=True)
-    decode = [imageio_ffmpeg.get_ffmpeg_exe(), "-i", options.video, "-f", "rawvideo", "-pix_fmt", "rgb24", "-"]
+    decode = [imageio_ffmpeg.get_ffmpeg_exe(), "-i", video, "-f", "rawvideo", "-pix_fmt", "rgb24", "-"]
     found = np.frombuffer(subprocess.check_output(decode, timeout=60), np.uint8).reshape(3, 400, 400, 3)
     assert found[:, :, :190].max() < 10 and found[:, :, 210:].min() > 245
 

@@ -6,13 +6,13 @@ import shutil
 import numpy as np
 import pytest
 from c_exports import CASES, IMAGE, VALVES, VECTOR, exported, run
+from commands import run_export
 from conftest import ROOT, finish
 from solver_programs import HERE, LIBRARY, STRICT, built_probe, mpicc, require_fortran
 
 import gala_mpi
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.export import command
 
 FORTRAN = """
 use Jet_module
@@ -89,7 +89,7 @@ def test_what_is_refused(tmp_path):
         exported(tmp_path, *CASES["ppo"])
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
     with pytest.raises(ConfigError, match="--prefix"):
-        command.report([str(tmp_path), "--prefix", "a();"])
+        run_export([str(tmp_path), "--prefix", "a();"])
 
 
 @pytest.mark.extended
@@ -111,7 +111,7 @@ def test_a_solver_runs_alone(mpich, once, tmp_path):
     done = mpich.run(1, "-m", "gala_mpi", "--env-command", built_probe(once), *options, "--out", str(tmp_path))
     assert done.returncode == 0, done.stderr
     for name in ("p.c", "p.onnx"):
-        command.report([str(tmp_path), "--out", str(tmp_path / name)])
+        run_export([str(tmp_path), "--out", str(tmp_path / name)])
     assert bytes(ROOT) not in (tmp_path / "p.onnx").read_bytes()
     sources, episodes = (
         (*STRICT, f"-I{LIBRARY}", HERE / "probe.c", "p.c", "-lm"),

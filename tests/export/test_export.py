@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from c_exports import torch_files
+from commands import run_export
 from conftest import ROOT, Once
 from gymnasium import spaces
 from learned import learned_run
@@ -19,9 +21,8 @@ from policies import policy_for
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
-from gala_mpi.export import command, program
-from gala_mpi.export.formats import FORMATS, Onnx
-from gala_mpi.export.program import ACTIONS, Program
+from gala_mpi.export import program
+from gala_mpi.export.program import ACTIONS, TorchProgram
 from gala_mpi.settings import EnvironmentConfig
 
 PAGE = ROOT / "docs" / "export.md"
@@ -35,7 +36,7 @@ def run(once: Once) -> Path:
 @pytest.mark.extended
 def test_the_program_of_the_page_plays_what_was_exported(run: Path, tmp_path: Path) -> None:
     """As it stands there, where this package cannot be imported."""
-    said = command.report([str(run), "--out", str(tmp_path / "policy.onnx")])
+    said = run_export([str(run), "--out", str(tmp_path / "policy.onnx")])
     assert "mean of 2 ranks" in said and "takes observations: float32 (N, 4)" in said
     assert not re.search(rb"/(gala_mpi|site-packages)/", (tmp_path / "policy.onnx").read_bytes())
     (text,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text("utf-8"), flags=re.M | re.S)
@@ -54,7 +55,7 @@ NARROW = spaces.Box(np.array([-0.001, 0.0]), np.array([0.001, np.inf]), (2,), np
 
 
 def program_of(policy, seen, taken):
-    return Program(policy, Stages(EnvironmentConfig(), Observations.of(seen), Actions.of(taken)))
+    return TorchProgram(policy, Stages(EnvironmentConfig(), Observations.of(seen), Actions.of(taken)))
 
 
 @pytest.mark.extended
@@ -74,11 +75,11 @@ def test_actions_are_those_that_the_environment_takes(
 ) -> None:
     """For one row too, though it was made with others; and a difference is seen."""
     policy = policy_for(seen, taken, torch.Generator().manual_seed(1), **settings).eval()
-    exported, form = program_of(policy, seen, taken), FORMATS[suffix]()
+    exported = program_of(policy, seen, taken)
     inputs = exported.examples()
-    data = form.make(exported, inputs)
+    (run_file,) = torch_files(exported, [suffix])
     for given in (inputs, {name: values[:1] for name, values in inputs.items()}):
-        found = form.run(data, exported, given)
+        found = run_file(given)
         assert not list(exported.differences(given, found))
         assert all(taken.contains(action) for action in found[ACTIONS])
     for name, values in found.items():
@@ -109,9 +110,9 @@ def test_flat_rows_are_those_of_gymnasium() -> None:
 def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "policy.pt2"
     with monkeypatch.context() as patch:
-        patch.setattr(Program, "differences", lambda *_: iter(["values by up to 1"]))
+        patch.setattr(TorchProgram, "differences", lambda *_: iter(["values by up to 1"]))
         with pytest.raises(UsageError, match=r"^--out: nothing is written, as .*: values by up to 1$"):
-            command.report([str(run), "--out", str(path)])
+            run_export([str(run), "--out", str(path)])
     assert not list(tmp_path.iterdir())
 
 
@@ -129,14 +130,14 @@ def test_what_differs_is_not_written(run: Path, tmp_path: Path, monkeypatch: pyt
 )
 def test_what_cannot_be_exported_is_one_line(args: tuple[str, ...], message: str, run: Path) -> None:
     with pytest.raises(UsageError, match=f"^{message}"):
-        command.report([str(run), *args])
+        run_export([str(run), *args])
 
 
 def test_a_missing_exporter_and_a_missing_run_are_told(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(UsageError, match=r"^RUN: .* expected the folder of a run"):
-        command.report([str(tmp_path)])
+        run_export([str(tmp_path)])
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
     with pytest.raises(UsageError, match=r"pip install 'gala-mpi\[export\]'"):
-        Onnx()
+        run_export([run, "--out", tmp_path / "policy.onnx"])

@@ -2,15 +2,13 @@
 
 import numpy as np
 import pytest
-from c_exports import CASES, VECTOR, exported, run
+from c_exports import CASES, VECTOR, exported, run, torch_files
+from commands import run_export
 from gymnasium.spaces import Box, Discrete, MultiBinary
-from history_policies import player
 from solver_programs import HERE, LIBRARY, STRICT, built_probe, require_fortran
 
 import gala_mpi
-from gala_mpi.export import command
-from gala_mpi.export.formats import FORMATS
-from gala_mpi.export.program import MASKS, Program
+from gala_mpi.export.program import MASKS, TorchProgram
 
 HISTORIES = {name: CASES[name] for name in ("history", "model-based", "changes", "actions", "choices")} | {
     "discrete": (Box(0, 9, (2,), np.int64), Discrete(3, start=2), {"history": 1}),
@@ -35,27 +33,27 @@ end
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("suffix", FORMATS)
 @pytest.mark.parametrize("case", HISTORIES)
-def test_the_file_acts_as_predict_does_over_a_reset(case, suffix, tmp_path):
+def test_the_files_act_as_predict_does_over_a_reset(case, tmp_path):
     seen, _, given = HISTORIES[case]
-    policy, masked, form = exported(tmp_path, *HISTORIES[case]), "action_masks" in given, FORMATS[suffix]()
-    program = Program(policy._policy, policy._stages, masked=masked)
+    policy, masked = exported(tmp_path, *HISTORIES[case]), "action_masks" in given
+    program = TorchProgram(policy._policy, policy._stages, masked=masked)
     inputs = program.examples()
-    data = form.make(program, inputs)
-    found = form.run(data, program, inputs)
-    assert not list(program.differences(inputs, found))
-    assert list(program.differences(inputs, found | {"new_state": inputs["state"]}))
-    play, state, kept = player(suffix, data), 0 * inputs["state"][:2], None
     masks = {MASKS: inputs[MASKS][:2]} if masked else {}
-    for step in range(12):
-        batch, starts = [seen.sample(), seen.sample()], [step == 6, False]
-        state[starts] = 0
-        rows = np.stack([policy._stages.measured.encode(one) for one in batch])
-        taken, state = play({"observations": rows, "state": state} | masks)
-        expected, kept = policy.predict(batch, kept, starts, action_masks=masks.get(MASKS))
-        np.testing.assert_allclose(taken, expected, atol=1e-3)
-        np.testing.assert_allclose(state, kept, atol=1e-4)
+    for run_file in torch_files(program):
+        found = run_file(inputs)
+        assert not list(program.differences(inputs, found))
+        assert list(program.differences(inputs, found | {"new_state": inputs["state"]}))
+        state, kept = 0 * inputs["state"][:2], None
+        for step in range(12):
+            batch, starts = [seen.sample(), seen.sample()], [step == 6, False]
+            state[starts] = 0
+            rows = np.stack([policy._stages.measured.encode(one) for one in batch])
+            found = run_file({"observations": rows, "state": state} | masks)
+            state = found["new_state"]
+            expected, kept = policy.predict(batch, kept, starts, action_masks=masks.get(MASKS))
+            np.testing.assert_allclose(found["actions"], expected, atol=1e-3)
+            np.testing.assert_allclose(state, kept, atol=1e-4)
 
 
 def test_fortran_acts_as_predict_does_over_a_reset(tmp_path):
@@ -80,7 +78,7 @@ def test_a_solver_trains_with_a_history_and_runs_alone(mpich, once, tmp_path):
     done = mpich.run(1, "-m", "gala_mpi", "--env-command", built_probe(once), *options)
     assert done.returncode == 0, done.stderr
     for name in ("p.c", "p.pt2"):
-        assert "the state holds the history" in command.report([str(tmp_path), "--out", str(tmp_path / name)])
+        assert "the state holds the history" in run_export([str(tmp_path), "--out", str(tmp_path / name)])
     run(tmp_path, "cc", "-DGALA_ALONE", *STRICT, f"-I{LIBRARY}", HERE / "probe.c", "p.c", "-lm")
     alone = run(tmp_path, "./a.out", env={"GALA_MPI_EPISODES": "2", "GALA_MPI_FOLDER": "."})
     policy, action = gala_mpi.load_policy(tmp_path), [0, 0]

@@ -6,22 +6,19 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from c_exports import VALVES, VECTOR, run
+from c_exports import VALVES, VECTOR, run, torch_files
 from gymnasium.spaces import Box, Dict, Discrete
-from history_policies import player
 from solver_programs import STRICT
 
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.evaluation.trained import TrainedPolicy
-from gala_mpi.export.c_source import write_sources
-from gala_mpi.export.controller import Controller
-from gala_mpi.export.formats import FORMATS
-from gala_mpi.export.program import Program
-from gala_mpi.export.sampled import write_fmu
-from gala_mpi.settings import TrainConfig, settings
-from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.export.command import write_export
+from gala_mpi.export.destination import Export
+from gala_mpi.export.program import TorchProgram
+from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.settings import TrainConfig, schema
 
 pytestmark = pytest.mark.extended
 
@@ -46,12 +43,12 @@ class Limited:
 
     def __init__(self, case):
         seen, taken, given = CASES[case]
-        self.config = config = settings.build(TrainConfig, {"hidden": (9,), "core_size": 5, **given})
+        self.config = config = schema.build(TrainConfig, {"hidden": (9,), "core_size": 5, **given})
         self.spaces = spaces = Observations.of(seen), Actions.of(taken, scaled=True)
         self.stages = stages = Stages(config.environment, *spaces)
         self.limit = stages.limit
         shown = stages.observations, stages.actions
-        drawn = spec_for(config.learner.algorithm).make_actor(config, *shown, torch.Generator())
+        drawn = algorithm_class(config.learner.algorithm).make_actor(config, *shown, torch.Generator())
         generator = np.random.default_rng(0)
         tensors = {name: generator.standard_normal(one.shape, "f") for name, one in drawn.named_parameters()}
         # The last action is far larger than the other inputs, and would saturate the first layer.
@@ -71,6 +68,9 @@ class Limited:
             )
         self.check(self.expected)
 
+    def write(self, out, **options):
+        return write_export(Export(out, self.config, self.policy, self.stages, **options))
+
     def check(self, actions):
         limit = self.limit
         most = np.array(self.config.environment.max_action_change)
@@ -86,13 +86,13 @@ class Limited:
 @pytest.mark.parametrize("case", CASES)
 def test_c(case, flags, tmp_path):
     one = Limited(case)
-    write_sources(tmp_path / "p.c", "Jet", one.config, one.policy, one.stages)
+    one.write(tmp_path / "p.c", prefix="Jet")
     # Linked with fast math, a library would switch denormals off in this process.
     run(tmp_path, "cc", "-std=c99", *flags, *STRICT, "-fPIC", "-c", "p.c")
     run(tmp_path, "cc", "-shared", "p.o", "-lm", "-o", "p.so")
     library = ctypes.CDLL(tmp_path / "p.so")
     assert library.Jet_self_test() == 0
-    state = np.zeros(Program(one.policy, one.stages).state_size, "f")
+    state = np.zeros(TorchProgram(one.policy, one.stages).state_size, "f")
     assert f"JET_STATE = {len(state)}," in (tmp_path / "p.h").read_text()
     actions = np.zeros((STEPS, one.spaces[1].count))
     for row, action in zip(np.array(one.rows, float), actions, strict=True):
@@ -108,22 +108,22 @@ def test_c(case, flags, tmp_path):
     assert library.Jet_act(*arguments) == 1
 
 
-@pytest.mark.parametrize("suffix", FORMATS)
 @pytest.mark.parametrize("case", CASES)
-def test_onnx_and_torch(case, suffix):
-    one, form = Limited(case), FORMATS[suffix]()
-    program = Program(one.policy, one.stages)
+def test_onnx_and_torch(case):
+    one = Limited(case)
+    program = TorchProgram(one.policy, one.stages)
     inputs = program.examples()
-    data = form.make(program, inputs)
-    found = form.run(data, program, inputs)
-    assert not list(program.differences(inputs, found))
-    assert "actions by" in " ".join(program.differences(inputs, found | {"actions": found["actions"] + 20}))
-    play, state, actions = player(suffix, data), 0 * inputs["state"][:1], []
-    for row in one.rows:
-        base = {"base_actions": row[None, -2:]} if one.stages.correction else {}
-        taken, state = play({"observations": row[None, : one.spaces[0].shape[0]], "state": state} | base)
-        actions.append(taken.ravel())
-    one.check(actions)
+    for run_file in torch_files(program):
+        found = run_file(inputs)
+        assert not list(program.differences(inputs, found))
+        assert "actions by" in " ".join(program.differences(inputs, found | {"actions": found["actions"] + 20}))
+        state, actions = 0 * inputs["state"][:1], []
+        for row in one.rows:
+            base = {"base_actions": row[None, -2:]} if one.stages.correction else {}
+            found = run_file({"observations": row[None, : one.spaces[0].shape[0]], "state": state} | base)
+            state = found["new_state"]
+            actions.append(found["actions"].ravel())
+        one.check(actions)
 
 
 @pytest.mark.parametrize(("case", "version"), [("valves", 2), ("doubles", 3), ("corrected", 2)])
@@ -131,7 +131,7 @@ def test_fmu(case, version, tmp_path):
     from fmu_imports import Imported
 
     one = Limited(case)
-    write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, one.stages, 2.0), version)
+    one.write(tmp_path / "c.fmu", period_s=2.0, fmi_version=version)
     fmu = Imported(tmp_path / "c.fmu")
     assert fmu.get().tolist() == one.limit.initial.tolist()
     fmu.begin()
@@ -142,6 +142,6 @@ def test_an_fmu_names_its_limits(tmp_path):
     import fmpy
 
     one = Limited("valves")
-    notes = write_fmu(tmp_path / "c.fmu", Controller.of(one.config, one.policy, one.stages, 2.0), 2)
+    notes = one.write(tmp_path / "c.fmu", period_s=2.0)
     for text in ("\n".join(notes), fmpy.read_model_description(str(tmp_path / "c.fmu")).description):
         assert "rate limit" in text and "by at most 7.1, " in text and "by at most 0.3" in text

@@ -16,6 +16,7 @@ import pytest
 import rigs
 import torch
 from c_exports import run
+from commands import run_export
 from conftest import SUPPORT, either
 from fmu_imports import Imported, simulated
 from rigs import PERIOD_S, STEPS, VALVE_START, Rig
@@ -27,7 +28,6 @@ import gala_mpi
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.export import command
 from gala_mpi.learning.policies.player import Player
 from gala_mpi.runs.run_folder import saved_config
 
@@ -53,7 +53,7 @@ def runs(once):
 
 
 def export(folder, out, *flags):
-    return command.report([str(folder), *ENV, "--out", str(out), *flags])
+    return run_export([str(folder), *ENV, "--out", str(out), *flags])
 
 
 def corrects(folder):
@@ -372,7 +372,7 @@ def test_the_model_based_learner_controls_a_faint_signal_and_so_does_its_export(
     env = ["--env", "rigs:FaintVessel"]
     options = [*env, "--algorithm", "model-based", "--total-steps", "600"]
     train_all(either(), 1, {"run": options}, tmp_path, first=FIND_RIGS)
-    command.report([str(tmp_path / "run"), *env, "--out", str(tmp_path / "p.fmu"), "--period-s", "1"])
+    run_export([str(tmp_path / "run"), *env, "--out", str(tmp_path / "p.fmu"), "--period-s", "1"])
     fmu, vessel, total = Imported(tmp_path / "p.fmu"), rigs.FaintVessel(), 0
     for seed in range(10):
         observation, _ = vessel.reset(seed=seed)
@@ -389,7 +389,7 @@ def test_the_integer_and_boolean_inputs_of_a_plant_get_whole_numbers(tmp_path):
     write_task(tmp_path, actions="{ inflow = [0, 3], gear = [1, 4], shut = [0, 1] }")
     options = ["--env", str(tmp_path / "task.toml"), "--algorithm", "ppo", "--total-steps", "64", "--simulators", "1"]
     train_all(either(), 1, {"run": options}, tmp_path)
-    command.report([str(tmp_path / "run"), "--out", str(tmp_path / "p.fmu")])
+    run_export([str(tmp_path / "run"), "--out", str(tmp_path / "p.fmu")])
     fmu = Imported(tmp_path / "p.fmu").begin()
     assert [one.type for one in fmu.outputs] == ["Real", "Integer", "Integer"]
     action, _ = gala_mpi.load_policy(tmp_path / "run").predict(np.array([1.5]))
@@ -403,6 +403,6 @@ def test_the_integer_and_boolean_inputs_of_a_plant_get_whole_numbers(tmp_path):
     path.write_text(json.dumps(stored | {"format": 1, "actions": actions}))
     arguments = [str(tmp_path / "run"), "--out", str(tmp_path / "old.fmu")]
     with pytest.raises(ConfigError, match=r"--env task\.toml"):
-        command.report(arguments)
-    command.report([*arguments, "--env", str(tmp_path / "task.toml")])
+        run_export(arguments)
+    run_export([*arguments, "--env", str(tmp_path / "task.toml")])
     assert Imported(tmp_path / "old.fmu").begin().step([1.5], 0, 0.5) == pytest.approx(action, abs=1e-4)

@@ -12,17 +12,17 @@ import numpy as np
 import pytest
 from boilers import ODD, PERIOD_S, STEPS, Boiler
 from c_exports import CASES, exported, run
+from commands import run_export
 from conftest import SUPPORT, either
 from fmu_imports import Imported, fmpy, simulated
 from solver_programs import STRICT, require_fortran
 
 import gala_mpi
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.export import command
-from gala_mpi.export.controller import Controller
-from gala_mpi.export.fmu.source import HEADERS
-from gala_mpi.export.sampled import write_block, write_fmu
-from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.export.command import write_export
+from gala_mpi.export.destination import Export
+from gala_mpi.export.fmu import HEADERS
+from gala_mpi.settings import TrainConfig, schema
 from gala_mpi.signals import printable
 
 pytestmark = [pytest.mark.extended, pytest.mark.job]
@@ -47,7 +47,7 @@ def trained(once, *flags):
 
 
 def export(run_folder, out, *flags):
-    return command.report([str(run_folder), *ENV, "--out", str(out), *flags])
+    return run_export([str(run_folder), *ENV, "--out", str(out), *flags])
 
 
 def evaluated(run_folder, **given):
@@ -135,18 +135,23 @@ def test_errors_warnings_and_rollback(once, tmp_path, version):
     assert "longer than the control period" in one.messages[-1]
 
 
-def controller_of(case, folder):
+def with_writer(case, folder):
+    """Return a policy, and a function that exports it."""
     policy = exported(folder, *CASES[case])
-    config = settings.build(TrainConfig, CASES[case][2])
-    return policy, Controller.of(config, policy._policy, policy._stages, 2.0)
+    config = schema.build(TrainConfig, CASES[case][2])
+
+    def write(out, version=2):
+        return write_export(Export(out, config, policy._policy, policy._stages, 2.0, fmi_version=version))
+
+    return policy, write
 
 
 @pytest.mark.parametrize(("case", "version"), [*zip(CASES, [2, 3] * 6, strict=False), ("lstm", 3), ("parts", 3)])
 def test_each_policy_that_c_can_hold_acts_as_predict_does(tmp_path, case, version, monkeypatch):
     monkeypatch.setenv("CC", f"cc {' '.join(STRICT)} -Wshadow")
     seen, _, given = CASES[case]
-    policy, controller = controller_of(case, tmp_path)
-    write_fmu(tmp_path / "c.fmu", controller, version)
+    policy, write = with_writer(case, tmp_path)
+    write(tmp_path / "c.fmu", version)
     assert pytest.importorskip("fmpy.validation").validate_fmu(str(tmp_path / "c.fmu")) == []
     one, state = Imported(tmp_path / "c.fmu").begin(), None
     for step in range(10):
@@ -161,15 +166,15 @@ def test_each_policy_that_c_can_hold_acts_as_predict_does(tmp_path, case, versio
 
 @VERSIONS
 def test_without_a_compiler_it_has_the_source_of_every_function(tmp_path, version, monkeypatch):
-    controller = controller_of("ppo", tmp_path)[1]
+    write = with_writer("ppo", tmp_path)[1]
     with monkeypatch.context() as patch:
         patch.setenv("CC", "false")
         with pytest.raises(ConfigError, match="set CC"):
-            write_fmu(tmp_path / "c.fmu", controller, version)
+            write(tmp_path / "c.fmu", version)
         assert not (tmp_path / "c.fmu").exists()
         patch.delenv("CC")
         patch.setenv("PATH", "")
-        assert "only its source" in " ".join(write_fmu(tmp_path / "c.fmu", controller, version))
+        assert "only its source" in " ".join(write(tmp_path / "c.fmu", version))
     with zipfile.ZipFile(tmp_path / "c.fmu") as archive:
         assert not [name for name in archive.namelist() if name.startswith("binaries")]
         archive.extractall(tmp_path)
@@ -257,8 +262,8 @@ def test_openmodelica_simulates_two_blocks_in_a_closed_loop(once, tmp_path, flag
     if not shutil.which("omc"):
         (pytest.fail if os.environ.get("GALA_MPI_REQUIRE_MODELICA") else pytest.skip)("OpenModelica is not installed")
     export(trained(once, *flags), tmp_path / "Controller.mo")
-    policy, other = controller_of(case, tmp_path)
-    write_block(tmp_path / "Other.mo", other)
+    policy, write = with_writer(case, tmp_path)
+    write(tmp_path / "Other.mo")
     mask = [False, True, True, True, False, True, True]
     masks = ", ".join(f"action_mask_{index} = {str(allowed).lower()}" for index, allowed in enumerate(mask))
     (tmp_path / "Loop.mo").write_text(LOOP.format(masks=masks))

@@ -7,13 +7,13 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from commands import run_export
 from released_runs import FOURTH, contents, newest, unpack
 from warm import analyse
 
 import gala_mpi
 from gala_analysis.runs import read_run
 from gala_mpi.diagnostics.status import status_of
-from gala_mpi.export import command as export
 from gala_mpi.runs.comparisons import checkpoints_mark, read_comparisons
 from gala_mpi.runs.datasets.loading import load
 from gala_mpi.runs.datasets.spaces import Spaces
@@ -28,7 +28,7 @@ def run(tmp_path):
 
 @pytest.mark.extended
 def test_the_policy_and_its_export_act_as_under_the_release(run, tmp_path):
-    export.report([str(run), "--policy", "0", "--out", str(tmp_path / "policy.pt2")])
+    run_export([str(run), "--policy", "0", "--out", str(tmp_path / "policy.pt2")])
     exported = torch.export.load(tmp_path / "policy.pt2").module()
     with np.load(run.with_suffix(".npz")) as then, torch.no_grad():
         observations, actions = then["observations"], then["actions"]

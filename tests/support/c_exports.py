@@ -1,6 +1,8 @@
-"""What several test modules share with test_c_source.py."""
+"""Policies with random weights in all the spaces that exports cover, and their files."""
 
+import io
 import subprocess
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,9 +13,11 @@ from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.evaluation.trained import TrainedPolicy
-from gala_mpi.export.c_source import write_sources
-from gala_mpi.settings import TrainConfig, settings
-from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.export import program as torch_formats
+from gala_mpi.export.command import write_export
+from gala_mpi.export.destination import Export
+from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.settings import TrainConfig, schema
 
 VECTOR, IMAGE, VALVES = (
     Box(-3, 5, (5,)),
@@ -54,12 +58,12 @@ def exported(folder, seen, taken, given, seed=0):
         np.random.default_rng(seed),
         (Observations.of(seen), Actions.of(taken, scaled=given.get("scale_actions", True))),
     )
-    config = settings.build(
+    config = schema.build(
         TrainConfig, {"hidden": tuple(rng.integers(3, 40, 1 + seed).tolist()), "core_size": 11, **given}
     )
     stages = Stages(config.environment, observations, actions)
     history, shown = stages.history, stages.observations
-    drawn = spec_for(config.learner.algorithm).make_actor(config, shown, actions, torch.Generator())
+    drawn = algorithm_class(config.learner.algorithm).make_actor(config, shown, actions, torch.Generator())
     tensors = {
         name: rng.standard_normal(one.shape, "f") / one.shape[-1] ** 0.5 for name, one in drawn.named_parameters()
     }
@@ -71,9 +75,25 @@ def exported(folder, seen, taken, given, seed=0):
         name="", update=1, tensors=tensors, moments=np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)])
     )
     policy = make_again(config, observations, actions, learned)
-    write_sources(folder / "p.c", "Jet", config, policy, stages)
+    write_export(Export(folder / "p.c", config, policy, stages, prefix="Jet"))
     source, masked = (folder, learned, None), "action_masks" in given
     return TrainedPolicy(policy, stages, source, masked=masked, seed=0)
+
+
+def torch_files(program, suffixes=(".pt2", ".onnx")):
+    """Trace the program once, and yield a function for each format that runs its file on arrays by their names."""
+    traced = torch_formats.trace(program, program.examples())
+    for suffix in suffixes:
+        if suffix == ".pt2":
+            module = torch.export.load(io.BytesIO(torch_formats.to_pt2(traced, program))).module()
+
+            def outputs(given, module=module):
+                return [one.detach().numpy() for one in module(*map(torch.from_numpy, given.values()))]
+        else:
+            import onnxruntime
+
+            outputs = partial(onnxruntime.InferenceSession(torch_formats.to_onnx(traced, program)).run, None)
+        yield lambda given, outputs=outputs: dict(zip(program.output_names, outputs(given), strict=True))
 
 
 def run(folder, *words, code=0, env=None):

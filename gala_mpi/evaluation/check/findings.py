@@ -1,4 +1,4 @@
-"""What the trials say against an environment, and what they could not judge. Local."""
+"""What the trials say against an environment, and what they could not judge."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 from gymnasium import spaces
 
 from gala_mpi.envs.spaces import Array, Observations, Space
-from gala_mpi.evaluation.check.measuring import Outcome
+from gala_mpi.evaluation.check.measuring import TrialEpisode
 from gala_mpi.evaluation.check.trials import Trials
 from gala_mpi.units import count_of
 
@@ -25,46 +25,46 @@ MORE_TIME = "raise --time-limit-s"
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckFinding:
     """A warning, or with `is_warning` False a question that stays open."""
 
     text: str
     is_warning: bool = True
 
 
-def findings(trials: Trials, step_limit: int) -> list[Finding]:
-    """All of them, warnings first. `step_limit` is the most steps that the rules allow an episode, or 0 if unknown."""
+def findings(trials: Trials, step_limit: int) -> list[CheckFinding]:
+    """Judge the trials, warnings first. `step_limit` is the most steps that an episode may have, or 0 if unknown."""
     outcomes = trials.meter.outcomes
     if _fail_in_first_step(outcomes):
         text = (
             f"all {len(outcomes):,} episodes terminated in their first step, with the reward "
             f"{outcomes[0].rewards[0]:.4g}; if the plant fails, fix that or narrow the actions' ranges"
         )
-        return [Finding(text)]
-    found = [*_of_actions(trials), *_of_sensors(trials), *_of_failures(trials, step_limit)]
-    return sorted(found, key=lambda finding: not finding.is_warning)
+        return [CheckFinding(text)]
+    unsorted = [*_judge_actions(trials), *_judge_sensors(trials), *_judge_failures(trials, step_limit)]
+    return sorted(unsorted, key=lambda finding: not finding.is_warning)
 
 
-def listed(names: Iterable[str], total: int) -> str:
-    """The first few of `total` names."""
+def first_names(names: Iterable[str], total: int) -> str:
+    """Join the first few of `total` names."""
     first = [name for _, name in zip(range(MOST_NAMES), names, strict=False)]
     return ", ".join(first) + (f" and {total - len(first):,} more" if total > len(first) else "")
 
 
-def _fail_in_first_step(outcomes: Sequence[Outcome]) -> bool:
-    """Whether all episodes ended at once with the same cost, which leaves nothing else to judge."""
+def _fail_in_first_step(outcomes: Sequence[TrialEpisode]) -> bool:
+    """Return whether all episodes ended at once with the same cost, which leaves nothing else to judge."""
     if len(outcomes) < LEAST_EPISODES or not all(one.terminated and len(one.rewards) == 1 for one in outcomes):
         return False
     rewards = {one.rewards[0] for one in outcomes}
     return len(rewards) == 1 and rewards.pop() < 0
 
 
-def _of_actions(trials: Trials) -> Iterator[Finding]:
+def _judge_actions(trials: Trials) -> Iterator[CheckFinding]:
     actions = trials.meter.simulators.actions
     if trials.replay.differs_at is not None:
-        yield Finding("the effect of actions, which shows only if episodes repeat", is_warning=False)
+        yield CheckFinding("the effect of actions, which shows only if episodes repeat", is_warning=False)
         return
-    idle = []
+    without_effect = []
     only_rewarded = []
     unknown = []
     for index, effect in enumerate(trials.effects):
@@ -76,14 +76,19 @@ def _of_actions(trials: Trials) -> Iterator[Finding]:
         elif effect.on_reward:
             only_rewarded.append(index)
         else:
-            idle.append(index)
-    for indices, fault in ((idle, "no effect"), (only_rewarded, "an effect on the reward, but on no observation")):
+            without_effect.append(index)
+    for indices, problem in (
+        (without_effect, "no effect"),
+        (only_rewarded, "an effect on the reward, but on no observation"),
+    ):
         if indices:
             steps = count_of(min(trials.effects[index].longest for index in indices), "step")
-            names = listed(map(actions.element, indices), len(indices))
-            yield Finding(f"{names}: {fault}, in episodes of up to {steps}; check that it reaches the plant")
+            names = first_names(map(actions.element, indices), len(indices))
+            yield CheckFinding(f"{names}: {problem}, in episodes of up to {steps}; check that it reaches the plant")
     if unknown:
-        yield Finding(f"the effect of {listed(map(actions.element, unknown), len(unknown))}; {MORE_TIME}", False)
+        yield CheckFinding(
+            f"the effect of {first_names(map(actions.element, unknown), len(unknown))}; {MORE_TIME}", False
+        )
 
 
 def _has_single_steps(trials: Trials) -> bool:
@@ -91,59 +96,64 @@ def _has_single_steps(trials: Trials) -> bool:
 
 
 def constant_columns(trials: Trials) -> Array:
-    """The places of the observations that never changed, of those that are neither pixels nor one-hot choices."""
+    """Find the places of the observations that never changed, but for pixels and one-hot choices."""
     observed = trials.meter.observed
     return np.flatnonzero((observed.low == observed.high) & _are_numbers(trials.meter.simulators.observations.unmasked))
 
 
-def _are_numbers(seen: Observations) -> Array:
-    parts = zip(seen.parts, one_hot_parts(seen.space), strict=True)
+def _are_numbers(observations: Observations) -> Array:
+    parts = zip(observations.parts, one_hot_parts(observations.space), strict=True)
     return np.concatenate([np.full(part.size, part.sides is None and not is_choice) for part, is_choice in parts])
 
 
 def one_hot_parts(space: Space) -> list[bool]:
-    """For each part of an observation, whether it is a choice."""
+    """Return for each part of an observation whether it is a choice."""
     if isinstance(space, spaces.Dict | spaces.Tuple):
         parts = space.values() if isinstance(space, spaces.Dict) else space
         return [is_choice for part in parts for is_choice in one_hot_parts(part)]
     return [not isinstance(space, spaces.Box)]
 
 
-def _of_sensors(trials: Trials) -> Iterator[Finding]:
+def _judge_sensors(trials: Trials) -> Iterator[CheckFinding]:
     meter = trials.meter
-    seen, observed = meter.simulators.observations.unmasked, meter.observed
+    observations = meter.simulators.observations.unmasked
+    observed = meter.observed
     columns = constant_columns(trials)
     is_blind = bool((observed.low == observed.high).all())
     if not (len(columns) or is_blind):
         return
     # A set point may change only from one episode to the next.
     if len(meter.step_times_s) < LEAST_STEPS or len(meter.seeds) < 2:
-        yield Finding(f"whether the constant observations are dead sensors; {MORE_TIME}", is_warning=False)
+        yield CheckFinding(f"whether the constant observations are dead sensors; {MORE_TIME}", is_warning=False)
         return
-    played = f"in {count_of(len(meter.step_times_s), 'step')}"
+    during = f"in {count_of(len(meter.step_times_s), 'step')}"
     if is_blind and len(observed.low) > 1:
-        yield Finding(f"no observation changed {played}; check that the simulator advances, and reports its state")
+        yield CheckFinding(f"no observation changed {during}; check that the simulator advances, and reports its state")
     elif not len(columns) or not (
-        seen.signals or (seen.dtype.kind == "f" and _are_numbers(seen).sum() <= MOST_SENSORS)
+        observations.signals or (observations.dtype.kind == "f" and _are_numbers(observations).sum() <= MOST_SENSORS)
     ):
         return
     elif _fail_at_once(meter.outcomes):
-        yield Finding("whether the constant observations are dead sensors: episodes end too soon", is_warning=False)
+        yield CheckFinding(
+            "whether the constant observations are dead sensors: episodes end too soon", is_warning=False
+        )
     else:
-        names = listed((f"{seen.element(column)} = {observed.low[column]:g}" for column in columns), len(columns))
-        yield Finding(f"{names}: never changed {played}; check for a dead sensor, or leave a constant out")
+        names = first_names(
+            (f"{observations.element(column)} = {observed.low[column]:g}" for column in columns), len(columns)
+        )
+        yield CheckFinding(f"{names}: never changed {during}; check for a dead sensor, or leave a constant out")
 
 
-def _fail_at_once(outcomes: Sequence[Outcome]) -> bool:
-    """Whether the episodes stayed near their start, where a sensor such as a limit switch rightly rests."""
+def _fail_at_once(outcomes: Sequence[TrialEpisode]) -> bool:
+    """Return whether the episodes stayed near their start, where a sensor such as a limit switch rightly stays."""
     if any(one.truncated for one in outcomes):
         return False
     lengths = [len(one.rewards) for one in outcomes if one.terminated]
     return bool(lengths) and np.percentile(lengths, 90).item() < LEAST_STEPS
 
 
-def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
-    """Compares the episodes that failed with one that would last to the time limit, at the usual reward of a step."""
+def _judge_failures(trials: Trials, step_limit: int) -> Iterator[CheckFinding]:
+    """Compare the episodes that failed with one that would last to the time limit, at the usual reward of a step."""
     outcomes = trials.meter.outcomes
     ongoing = [reward for one in trials.random_outcomes for reward in one.rewards[: -1 if one.terminated else None]]
     if not ongoing:
@@ -158,7 +168,7 @@ def _of_failures(trials: Trials, step_limit: int) -> Iterator[Finding]:
     failures = [one for one in _failures(terminated, usual) if len(one.rewards) < horizon]
     best = max(failures, key=lambda one: sum(one.rewards), default=None)
     if best is not None and sum(best.rewards) > lasting and best.rewards[-1] > usual * (horizon - len(best.rewards)):
-        yield Finding(
+        yield CheckFinding(
             f"failing early pays: an episode that terminated after {count_of(len(best.rewards), 'step')} returned "
             f"{sum(best.rewards):.4g}, while {horizon:,} steps at the median reward give {lasting:.4g}; unless that "
             f"end is the goal, give it a reward below {lasting:.4g}, or add a constant that makes rewards positive"
@@ -172,8 +182,8 @@ def _horizon(trials: Trials, step_limit: int) -> int:
     return truncated or trials.meter.simulators.chain.step_limit or step_limit or max(longest, USUAL_HORIZON)
 
 
-def _failures(terminated: Sequence[Outcome], usual: float) -> list[Outcome]:
-    """Those that did not reach a goal. That gives is_success or a bonus, or is approached with the better rewards."""
+def _failures(terminated: Sequence[TrialEpisode], usual: float) -> list[TrialEpisode]:
+    """Select the episodes that missed a goal, which gives is_success or a bonus, or is neared with better rewards."""
     others = [one for one in terminated if not one.succeeded and one.rewards[-1] <= 0]
     approaches = [min(one.rewards[-2:]) >= usual for one in others]
     if not others or np.mean(approaches) >= 0.75:

@@ -1,4 +1,4 @@
-"""The text that `gala-mpi check` prints. Local."""
+"""The text that `gala-mpi check` prints."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from gala_mpi.evaluation.check.findings import MORE_TIME, constant_columns, listed, one_hot_parts
+from gala_mpi.evaluation.check.findings import MORE_TIME, constant_columns, first_names, one_hot_parts
 from gala_mpi.evaluation.check.trials import Trials
 from gala_mpi.settings.action_changes import changes_in_words
 from gala_mpi.units import count_of, rounded
@@ -16,7 +16,7 @@ MOST_ROWS = 32
 
 
 def measurements(trials: Trials, start_s: float) -> list[str]:
-    """The lines on costs, episodes and ranges. `start_s` is the time that making the simulator took."""
+    """Write the lines on costs, episodes and ranges. `start_s` is the time that making the simulator took."""
     meter = trials.meter
     step_s = float(np.mean(meter.step_times_s))
     facts = {
@@ -31,7 +31,7 @@ def measurements(trials: Trials, start_s: float) -> list[str]:
     facts["episodes"] = _episodes(trials)
     facts["repeats"] = _repeats(trials)
     if len(columns := constant_columns(trials)):
-        facts["constant"] = listed(map(meter.simulators.observations.unmasked.element, columns), len(columns))
+        facts["constant"] = first_names(map(meter.simulators.observations.unmasked.element, columns), len(columns))
     rows = [("signal", "least", "greatest"), *((name, *_ends(low, high)) for name, low, high in _ranges(trials))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = [f"{name:{widths[0]}}  {low:>{widths[1]}}  {high:>{widths[2]}}" for name, low, high in rows]
@@ -43,7 +43,8 @@ def _time(seconds: float) -> str:
 
 
 def _episodes(trials: Trials) -> str:
-    outcomes, parts = trials.meter.outcomes, []
+    outcomes = trials.meter.outcomes
+    parts = []
     for end in ("terminated", "truncated"):
         if lengths := [len(one.rewards) for one in outcomes if getattr(one, end)]:
             shortest = f"{min(lengths):,} to " if min(lengths) < max(lengths) else ""
@@ -53,11 +54,11 @@ def _episodes(trials: Trials) -> str:
 
 def _repeats(trials: Trials) -> str:
     replay = trials.replay
-    remedy = "let reset restore all state and use its seed"
+    hint = "let reset restore all state and use its seed"
     if replay.differs_at == 0:
-        return f"no, the same seed gave another first observation; {remedy}"
+        return f"no, the same seed gave another first observation; {hint}"
     if replay.differs_at is not None:
-        return f"no, the same seed and actions gave another result in step {replay.differs_at:,}; {remedy}"
+        return f"no, the same seed and actions gave another result in step {replay.differs_at:,}; {hint}"
     if not replay.steps:
         return f"not tried; {MORE_TIME}"
     return f"yes, the same seed and actions gave the same {count_of(replay.steps, 'step')}"
@@ -65,25 +66,29 @@ def _repeats(trials: Trials) -> str:
 
 def _ranges(trials: Trials) -> Iterator[tuple[str, float, float]]:
     meter = trials.meter
-    seen, actions = meter.simulators.observations.unmasked, meter.simulators.actions
-    for part, name, is_choice in zip(seen.parts, seen.boxes, one_hot_parts(seen.space), strict=True):
+    observations = meter.simulators.observations.unmasked
+    actions = meter.simulators.actions
+    for part, name, is_choice in zip(
+        observations.parts, observations.boxes, one_hot_parts(observations.space), strict=True
+    ):
         columns = slice(part.start, part.start + part.size)
-        low, high = meter.observed.low[columns], meter.observed.high[columns]
-        if is_choice or (part.size > MOST_ROWS and not seen.signals):
+        low = meter.observed.low[columns]
+        high = meter.observed.high[columns]
+        if is_choice or (part.size > MOST_ROWS and not observations.signals):
             yield f"{name} ({part.size:,} {'one-hot values' if is_choice else 'values'})", low.min(), high.max()
         else:
-            yield from zip(map(seen.element, range(columns.start, columns.stop)), low, high, strict=True)
+            yield from zip(map(observations.element, range(columns.start, columns.stop)), low, high, strict=True)
     if actions.count > MOST_ROWS and not actions.signals:
-        yield f"action ({actions.count:,} values)", meter.taken.low.min(), meter.taken.high.max()
+        yield f"action ({actions.count:,} values)", meter.applied.low.min(), meter.applied.high.max()
     else:
-        yield from zip(map(actions.element, range(actions.count)), meter.taken.low, meter.taken.high, strict=True)
+        yield from zip(map(actions.element, range(actions.count)), meter.applied.low, meter.applied.high, strict=True)
     yield "reward", meter.rewarded.low[0], meter.rewarded.high[0]
 
 
 def _ends(low: float, high: float) -> tuple[str, str]:
-    """With as many digits as tell the two apart: a small signal may lie on a large offset."""
+    """Write both with as many digits as tell them apart: a small signal may lie on a large offset."""
     digits = 4
     if high > low:
         digits += int(np.clip(np.log10(max(abs(low), abs(high)) / (high - low)), 0, 12))
-    shown = [f"{end:.0f}" if 10**digits <= abs(end) < 1e9 else f"{end:.{digits}g}" for end in (low, high)]
-    return shown[0], shown[1]
+    texts = [f"{end:.0f}" if 10**digits <= abs(end) < 1e9 else f"{end:.{digits}g}" for end in (low, high)]
+    return texts[0], texts[1]

@@ -1,4 +1,4 @@
-"""What the check plays, in this order and each within its share of the time. Local.
+"""The trials of `check`, in this order and each within its share of the time.
 
 references    episodes of random actions, which are recorded
 replay        the same seeds and actions again: do they repeat?
@@ -13,17 +13,18 @@ from itertools import count
 
 import numpy as np
 
+from gala_mpi.control.baselines import RANDOM, make_baseline
 from gala_mpi.envs.spaces import Actions, Array
-from gala_mpi.evaluation.baseline_names import RANDOM
-from gala_mpi.evaluation.baselines import make_baseline
-from gala_mpi.evaluation.check.measuring import Chooser, Meter, Moment, Outcome
+from gala_mpi.evaluation.check.measuring import Chooser, Meter, Moment, TrialEpisode
 
 REFERENCE_STEPS = 500
 REFERENCE_BYTES = 2**28
 EXPLORATION_STEPS = 4000
 LONGEST_EPISODE = 1000
 # The shares of the time at which the references, the replay and the effects must be over.
-REFERENCES_END, REPLAY_END, EFFECTS_END = 0.15, 0.35, 0.8
+REFERENCES_END = 0.15
+REPLAY_END = 0.35
+EFFECTS_END = 0.8
 # Sums in another order, as of a parallel solver, do not make another episode. A share of each signal's range.
 ROUNDING = 1e-5
 # An effect must exceed by this factor what the replay has changed.
@@ -31,7 +32,7 @@ ABOVE_NOISE = 10
 
 
 @dataclass(frozen=True)
-class Reference:
+class ReferenceEpisode:
     """A recorded episode, which begins with its reset."""
 
     seed: int
@@ -40,7 +41,7 @@ class Reference:
 
 @dataclass
 class Effect:
-    """What changing one action dimension has changed, within so many `steps` that were compared."""
+    """What changing one action dimension has changed, within the `steps` that were compared."""
 
     steps: int = 0
     longest: int = 0
@@ -50,7 +51,7 @@ class Effect:
 
 
 @dataclass
-class Replay:
+class ReplayResult:
     """How the references repeated. `differs_at` is the first step that did not; 0 stands for the reset."""
 
     steps: int = 0
@@ -59,16 +60,16 @@ class Replay:
 
 @dataclass
 class Trials:
-    """The trials of a `meter`'s simulator. If `play` raises, they hold what is known by then."""
+    """The trials of a `meter`'s simulator. If `run` raises, they hold what is known by then."""
 
     meter: Meter
     seed: int
-    references: list[Reference] = field(default_factory=list)
-    replay: Replay = field(default_factory=Replay)
+    references: list[ReferenceEpisode] = field(default_factory=list)
+    replay: ReplayResult = field(default_factory=ReplayResult)
     effects: list[Effect] = field(default_factory=list)
-    random_outcomes: list[Outcome] = field(default_factory=list)
-    playing: str = "random actions"
-    """What is being played, for the message of an error."""
+    random_outcomes: list[TrialEpisode] = field(default_factory=list)
+    activity: str = "random actions"
+    """What is being tried, for the message of an error."""
 
     def __post_init__(self) -> None:
         simulators = self.meter.simulators
@@ -81,8 +82,8 @@ class Trials:
         self._reward_noise = 0.0
         self.effects = [Effect() for _ in range(self._actions.count)]
 
-    def play(self, time_limit_s: float) -> None:
-        """Play them all. A call that has begun may pass the limit. Raises what the simulator raises."""
+    def run(self, time_limit_s: float) -> None:
+        """Run all trials. A call that has begun may pass the limit. Raises what the simulator raises."""
         began_s = self.meter.clock()
         end_s = began_s + time_limit_s
         self.meter.end_s = end_s
@@ -96,7 +97,7 @@ class Trials:
         return self._random.act(observations, np.ones(len(observations), np.bool_))
 
     def _at_bounds(self, signs: Array) -> Array:
-        """Continuous actions (agents, ...) at the lower bound where `signs` (k,) is -1, and else at the upper one."""
+        """Make continuous actions (agents, ...): the lower bound where `signs` (k,) is -1, and else the upper one."""
         scaled = Actions.of(self._actions.space, scaled=True)
         return scaled.decode(np.tile(signs.astype(float), (self.meter.simulators.count, 1)))
 
@@ -109,7 +110,7 @@ class Trials:
             self.random_outcomes.append(self.meter.outcomes[-1])
             left -= max(1, len(moments) - 1)
             if len(moments) > 1:
-                self.references.append(Reference(seed, moments))
+                self.references.append(ReferenceEpisode(seed, moments))
 
     def _replay(self, deadline_s: float, end_s: float) -> None:
         meter = self.meter
@@ -131,28 +132,29 @@ class Trials:
                 self.replay.steps += number > 0
 
     def _find_effects(self, deadline_s: float) -> None:
-        """An action that works usually shows at once. All get a first try before any gets a second."""
+        """Vary each action. One that works usually shows at once, so all get a first try before any gets a second."""
         echoes = _echoes(self.references, len(self._noise))
         for reference in self.references:
             for sign in (1, -1):
-                unknown = [index for index, effect in enumerate(self.effects) if not self._is_shown(effect)]
+                unknown = [index for index, effect in enumerate(self.effects) if not self._is_proven(effect)]
                 for place, index in enumerate(unknown):
                     if not self.meter.can_begin(deadline_s):
                         return
                     # Half of the time is kept for the others, and for the other bound.
                     now_s = self.meter.clock()
                     share = 1 if sign < 0 and place == len(unknown) - 1 else 0.5
-                    self._vary(reference, index, sign, echoes, now_s + share * (deadline_s - now_s))
+                    self._vary(reference, index, sign, echoes, deadline_s=now_s + share * (deadline_s - now_s))
 
-    def _is_shown(self, effect: Effect) -> bool:
-        """A choice may rightly change nothing but the reward, as an answer does. A continuous action moves a plant."""
+    def _is_proven(self, effect: Effect) -> bool:
+        """Return whether the action works. A choice may change only the reward, but a real action moves a plant."""
         return effect.on_observations or (effect.on_reward and bool(self._actions.choices))
 
-    def _vary(self, reference: Reference, index: int, sign: int, echoes: Array, deadline_s: float) -> None:
-        recorded, effect = _recorded(reference), self.effects[index]
+    def _vary(self, reference: ReferenceEpisode, index: int, sign: int, echoes: Array, *, deadline_s: float) -> None:
+        recorded = _recorded(reference)
+        effect = self.effects[index]
         held = None if self._actions.choices else self._at_bounds(np.full(self._actions.count, sign))
         if held is not None:
-            self.playing = f"{self._actions.element(index)} held at {held[0].flat[index]:g}"
+            self.activity = f"{self._actions.element(index)} held at {held[0].flat[index]:g}"
 
         def choose(number: int, observations: Array) -> Array:
             actions = recorded(number, observations)
@@ -168,24 +170,25 @@ class Trials:
             effect.on_reward |= reward_change > ABOVE_NOISE * self._reward_noise
             has_changed = bool((changes > ABOVE_NOISE * self._noise)[~echoes].any())
             effect.on_observations |= has_changed or old.ended != new.ended
-            if self._is_shown(effect):
+            if self._is_proven(effect):
                 return
 
     def _explore(self, deadline_s: float) -> None:
-        meter, left = self.meter, EXPLORATION_STEPS
+        meter = self.meter
+        left = EXPLORATION_STEPS
         signs = np.ones(self._actions.count)
         for number in count():
             if left <= 0 or not meter.can_begin(deadline_s):
                 return
             choose: Chooser = self._draw
             is_random = bool(self._actions.choices) or number % 3 == 2
-            self.playing = "random actions"
+            self.activity = "random actions"
             if not is_random:
                 # A corner of the action space, and then the opposite one.
                 signs = -signs if number % 3 or not number else self._generator.choice([-1, 1], len(signs))
                 choose = _constant(self._at_bounds(signs))
-                self.playing = "all actions held at a bound"
-            # A slow simulator gets to play each of the three.
+                self.activity = "all actions held at a bound"
+            # A slow simulator gets to run each of the three.
             now_s = meter.clock()
             until_s = now_s + (deadline_s - now_s) / max(1, 3 - number)
             moments = sum(1 for _ in meter.episode(next(self._seeds), choose, min(left, LONGEST_EPISODE), until_s))
@@ -198,13 +201,14 @@ def _constant(actions: Array) -> Chooser:
     return lambda _number, _observations: actions
 
 
-def _recorded(reference: Reference) -> Chooser:
+def _recorded(reference: ReferenceEpisode) -> Chooser:
     return lambda number, _observations: np.array(reference.moments[number + 1].actions)
 
 
 def _differences(old: Moment, new: Moment, width: int) -> tuple[Array, float]:
-    """The greatest difference over the agents, of each observation (width,) and of the reward."""
-    observations, reward = np.zeros(width), 0.0
+    """Return the greatest difference over the agents, of each observation (width,) and of the reward."""
+    observations = np.zeros(width)
+    reward = 0.0
     if old.observations is not None and new.observations is not None:
         observations = np.abs(old.observations.astype(float) - new.observations).max(0)
     if old.rewards is not None and new.rewards is not None:
@@ -212,8 +216,8 @@ def _differences(old: Moment, new: Moment, width: int) -> tuple[Array, float]:
     return observations, reward
 
 
-def _echoes(references: list[Reference], width: int) -> Array:
-    """Which observations (width,) only repeat a continuous action, and so say nothing of its effect."""
+def _echoes(references: list[ReferenceEpisode], width: int) -> Array:
+    """Mark the observations (width,) that only repeat a continuous action, and so say nothing of its effect."""
     pairs = [
         (moment.observations[0], moment.actions[0].ravel())
         for reference in references

@@ -1,18 +1,22 @@
-"""What continuous actions ask of their actuators: travel, the largest change, and time at a bound. Local."""
+"""What an episode records beside its return: the use of its actuators, and its trajectory."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 from gymnasium.spaces import Box
 
+from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, has_bounds
 from gala_mpi.envs.steps import Bools
+from gala_mpi.signals import Signals
 
 # An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
 NEAR_BOUND = 0.01
+# A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
+MOST_OBSERVATIONS = 1000
 
 
 @dataclass(frozen=True)
@@ -43,7 +47,7 @@ class Actuation:
     steps: int
 
 
-class Odometer:
+class ActuatorStatistics:
     """Follows the continuous actions of `count` rows, of which each simulator has one for each of its `agents`."""
 
     def __init__(self, actions: Actions, count: int, agents: int) -> None:
@@ -62,9 +66,9 @@ class Odometer:
         self._at_bound = np.zeros_like(self._last)
         self._steps = np.zeros(count, np.int64)
 
-    def note(self, taken: Array, valid: Bools, over: Bools) -> None:
-        """Add the actions (N, ...) of the `valid` rows. Where it is `over`, the next one follows no other."""
-        actions = taken.reshape(self._last.shape).astype(np.float64)
+    def note(self, applied: Array, valid: Bools, over: Bools) -> None:
+        """Add the `applied` actions (N, ...) of the `valid` rows. Where an episode is `over`, no change follows."""
+        actions = applied.reshape(self._last.shape).astype(np.float64)
         changes = np.where((valid & self._has_last)[:, None], np.abs(actions - self._last), 0)
         self._travel += changes
         np.maximum(self._largest, changes, out=self._largest)
@@ -74,18 +78,18 @@ class Odometer:
         self._has_last = (self._has_last | valid) & ~over
 
     def finish(self, simulator: int) -> Actuation:
-        """The totals of a simulator's episode. Those of its next one begin at 0."""
+        """Return the totals of a simulator's episode, and begin those of its next one at 0."""
         rows = slice(simulator * self._agents, (simulator + 1) * self._agents)
         travel = self._travel[rows].sum(0) / max(np.count_nonzero(self._steps[rows]), 1)
         steps = int(self._steps[rows].sum())
-        found = Actuation(self._names, travel, self._largest[rows].max(0), self._at_bound[rows].sum(0), steps)
+        actuation = Actuation(self._names, travel, self._largest[rows].max(0), self._at_bound[rows].sum(0), steps)
         for totals in (self._travel, self._largest, self._at_bound, self._steps, self._has_last):
             totals[rows] = 0
-        return found
+        return actuation
 
 
-def actuators_of(episodes: Sequence[Actuation]) -> list[Actuator]:
-    """Each actuator over all these episodes."""
+def summarise_actuators(episodes: Sequence[Actuation]) -> list[Actuator]:
+    """Summarise each actuator over all these episodes."""
     if not episodes:
         return []
     travel = np.mean([one.travel for one in episodes], 0)
@@ -93,3 +97,52 @@ def actuators_of(episodes: Sequence[Actuation]) -> list[Actuator]:
     at_bound = np.sum([one.steps_at_bound for one in episodes], 0) / max(sum(one.steps for one in episodes), 1)
     columns = zip(episodes[0].names, travel.tolist(), largest.tolist(), at_bound.tolist(), strict=True)
     return [Actuator(*column) for column in columns]
+
+
+@dataclass
+class Trajectory:
+    """The steps of the first simulator, in the environment's units. Images and action masks are left out.
+
+    Attributes:
+        observations: The names and units of the observations.
+        actions: The names and units of the actions.
+        agents: The simulator's number of agents.
+        columns: The places of the `observations` in a flat row.
+        left_out: The number of observations beyond MOST_OBSERVATIONS.
+        signals: What the environment declares.
+        steps: Each is (agents, observations + actions + 1), float64: the observation before the action, the action and
+            its reward. The row of an agent that did not act is NaN.
+    """
+
+    observations: list[str]
+    actions: list[str]
+    agents: int
+    columns: Array
+    left_out: int
+    signals: Signals
+    steps: list[Array] = field(default_factory=list)
+
+    @classmethod
+    def empty(cls, simulators: Simulators) -> Trajectory:
+        """Make one without steps, with the names of these simulators' observations and actions."""
+        space = simulators.observations.unmasked
+        numbers = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in space.parts]))
+        columns = numbers[:MOST_OBSERVATIONS]
+        return cls(
+            observations=[space.element(column) for column in columns],
+            actions=[simulators.actions.signal(index).label for index in range(simulators.actions.count)],
+            agents=simulators.agents,
+            columns=columns,
+            left_out=len(numbers) - len(columns),
+            signals=simulators.chain.signals,
+        )
+
+    def note(self, observations: Array, acting: Array, step: Step) -> None:
+        """Add the `step` that followed `observations` (N, ...), in which the rows `acting` (N,) took part."""
+        assert step.taken is not None
+        observed, actions, rewards = (
+            values[: self.agents].reshape(self.agents, -1) for values in (observations, step.taken, step.rewards)
+        )
+        rows = np.concatenate([observed[:, self.columns], actions, rewards], 1, dtype=np.float64)
+        rows[~acting[: self.agents]] = np.nan
+        self.steps.append(rows)
