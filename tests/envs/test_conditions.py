@@ -160,8 +160,8 @@ def test_a_conditions_series_is_not_evaluated_on_the_files_held_out_part(task):
 def test_a_reward_formula_is_known_only_if_its_constants_are_the_same_in_all_conditions(task):
     tail = "[set_points]\ngoal = 1\n[conditions.nominal]\n[conditions.other]\nset_points.goal = 2"
     config = EnvironmentConfig(env=str(task(tail=tail, reward='"-abs(level - goal)"').file.path))
-    assert kind_of(config).known_reward().term is None
-    assert kind_of(replace(config, condition=("other",))).known_reward().term is not None
+    assert kind_of(config).describe().known_reward.term is None
+    assert kind_of(replace(config, condition=("other",))).describe().known_reward.term is not None
 
 
 @pytest.mark.parametrize(
@@ -190,18 +190,19 @@ def test_bad_conditions_of_a_task_file_are_refused(task, tmp_path, tail, given, 
 def test_a_run_stores_its_tasks_conditions_and_only_unseen_ones_may_change(task, tmp_path):
     config = EnvironmentConfig(env=str(task(tail=SEASONS).file.path))
     kind = kind_of(config)
-    kind.store(tmp_path)
+    kind.stored_in(tmp_path).write()
 
     def trained_in():
-        return [one.name for one in kind.conditions() if kind.was_trained_in(one, tmp_path, config)]
+        return [one.name for one in kind.conditions() if kind.stored_in(tmp_path).had_condition(one, config)]
 
     task(tail=SEASONS.replace("[40, 41]", "[30, 31]") + "[unseen_conditions.new]")
-    assert (kind.check_resume(tmp_path), kind.changed_files(tmp_path), trained_in()) == ([], False, ["low", "high"])
+    stored = kind.stored_in(tmp_path)
+    assert (stored.check_resume(), stored.describe_changes(config), trained_in()) == ([], "", ["low", "high"])
     task(tail=SEASONS.replace("= 20", "= 21"))
     assert trained_in() == ["low"]
     with pytest.raises(ConfigError, match="the condition high changed"):
-        kind.check_resume(tmp_path)
+        kind.stored_in(tmp_path).check_resume()
     task(tail=SEASONS.replace("unseen_", ""))
     assert trained_in() == ["low", "high"]
     with pytest.raises(ConfigError, match=r"conditions of training \(low, high\) changed"):
-        kind.check_resume(tmp_path)
+        kind.stored_in(tmp_path).check_resume()

@@ -9,9 +9,7 @@ from gymnasium import spaces
 
 from gala_mpi.envs.checks.faint_signals import STEPS, ShownSignals
 from gala_mpi.envs.checks.scales import watch_signals
-from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.spaces import Observations
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.user_code import provide, withdraw
 
@@ -74,11 +72,3 @@ def test_a_wrapper_that_rounds_is_named(caplog, kind):
             made.step(np.zeros((2, 1), np.int64))
     withdraw(name)
     assert ["DtypeObservation" in text for text in caplog.messages] == [True] * (kind is np.float32)
-
-
-def test_a_large_constant_of_a_solver_that_rounds_by_itself_is_suspect(caplog):
-    remedy = kind_of(EnvironmentConfig(env_command="./solver")).float32_remedy
-    signals = ShownSignals(Observations.of(SINGLE), normalised=True, float32_remedy=remedy)
-    while signals.note(np.float32([[300, 101325]])):
-        assert not caplog.messages
-    assert "observation[1]" in caplog.text and "--solver-dir" in caplog.text

@@ -6,7 +6,6 @@ from gymnasium.spaces import Box
 
 from gala_mpi.envs.checks.scales import action_warnings
 from gala_mpi.envs.spaces import Actions
-from gala_mpi.runs.upgrade import repeated_keywords
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.keywords import value_of
 
@@ -16,9 +15,8 @@ def test_labels_and_patterns_stay_text(text):
     assert value_of(text) == text
 
 
-def test_thousands_are_a_number_unless_the_resumed_run_has_them_as_text():
+def test_thousands_are_a_number():
     assert value_of("10_000") == 10000
-    assert repeated_keywords(("a=10_000", "b=1,2"), ('a="10_000"', "b=1,2")) == ('a="10_000"', "b=1,2")
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,9 @@ from torch import nn
 from gala_mpi.cli.train import parse
 from gala_mpi.envs.atari.ids import preprocessing_settings
 from gala_mpi.envs.checks.scales import scale_warnings
-from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import adopt, layout_of
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.pictures import as_bytes
+from gala_mpi.envs.pictures import Camera, as_bytes
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.errors import ConfigError, UsageError
@@ -127,7 +126,7 @@ def test_workers_agree_on_the_order_and_render(tmp_path):
     with pytest.raises(ConfigError, match="flatten a Dict in different orders"):
         make_simulators(config_of("disagreeing", f"mark={tmp_path / 'b'}", workers=2, wrapper=FLATTEN), 2)
     config = config_of("Probe", workers=1)
-    seen = kind_of(config).view(make_simulators(config, 1, rendered=True))
+    seen = Camera(make_simulators(config, 1, rendered=True))
     assert seen.look().shape == (8, 8, 3)
     seen.simulators.close()
 

@@ -106,7 +106,7 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
 @pytest.mark.extended
 @pytest.mark.parametrize("kwargs", [SPAWNING["env_kwargs"], ("bare=True",)], ids=["marked", "bare"])
 def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwargs):
-    config = EnvironmentConfig(SPAWNING["env"], kwargs, simulators=1, workers=1, max_env_restarts=0)
+    config = EnvironmentConfig(SPAWNING["env"], env_kwargs=kwargs, simulators=1, workers=1, max_env_restarts=0)
     with contextlib.closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
         simulators.reset(0)
         os.kill(noted(tmp_path, "host")[0][0], signal.SIGKILL)
@@ -117,13 +117,13 @@ def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwa
 
 @pytest.mark.extended
 def test_a_killed_evaluation_process_takes_its_programs_along(tmp_path):
-    environment = EnvironmentConfig(SPAWNING["env"], ("eager=True",), simulators=1, max_episode_steps=2)
+    environment = EnvironmentConfig(SPAWNING["env"], env_kwargs=("eager=True",), simulators=1, max_episode_steps=2)
     with contextlib.closing(make_simulators(EnvironmentConfig(SPAWNING["env"], simulators=1), 1)) as simulators:
         layout = layout_of(simulators, environment)
     config = TrainConfig(environment=environment, run=RunConfig(eval_episodes=1))
     with contextlib.closing(ChildEvaluator(config, Site(root=tmp_path, evaluation=True), layout)) as evaluator:
         assert noted(tmp_path, "host")
-        evaluator._process.kill()
-        with pytest.raises(SimulatorError, match="its process has ended"):
+        evaluator._child.tree.process.kill()
+        with pytest.raises(SimulatorError, match="evaluation: the worker has ended"):
             evaluator.result(lambda: False, wait=True)
     assert_all_ended(tmp_path)

@@ -11,7 +11,8 @@ import pytest
 from gymnasium.spaces import Box
 
 import gala_mpi
-from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.kinds.gymnasium import Gymnasium
+from gala_mpi.envs.kinds.kind import Traits
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import vector
 from gala_mpi.settings import EnvironmentConfig
@@ -111,7 +112,7 @@ def test_a_simulator_in_a_worker_may_set_up_its_own_log(tmp_path):
 
 @pytest.mark.extended
 def test_a_worker_that_has_grown_is_replaced_between_episodes(monkeypatch, caplog):
-    monkeypatch.setattr(Kind, "forgets_episodes", True)
+    monkeypatch.setattr(Gymnasium, "traits", Traits(forgets_episodes=True, limits_steps=True))
     monkeypatch.setattr(vector, "GROWTH_BYTES", 1)
     with flaky(1, workers=1, leak_mb=20, length=2) as simulators:
         steps = run(simulators, 40)

@@ -77,9 +77,9 @@ def test_every_failure_rebuilds_its_simulator_alone(settings):
 def test_a_lost_worker_is_replaced_and_leaves_no_process(tmp_path):
     simulators = fragile("die", "make", "hang", workers=2, site=Site(root=tmp_path))
     (env,) = simulators.groups
-    steps, rebuild = play(simulators, 5), env.rebuild
+    steps = play(simulators, 5)
     # Only the step that hangs has a short deadline.
-    env._timeout_s, env.rebuild = 2.0, lambda *args: setattr(env, "_timeout_s", 100.0) or rebuild(*args)
+    env._workers[1].timeout_s = 2.0
     steps += [simulators.step(np.zeros((3, 1), np.int64)) for _ in range(5)]
     simulators.close()
     assert lengths(steps, 0) == [4, 4] and lengths(steps, 1) == lengths(steps, 2) == [-2, -2, 4]
@@ -95,7 +95,8 @@ def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
 import os, pathlib, numpy
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.envs.making import Site, make_simulators
-config = EnvironmentConfig("fragile:Fragile", ("faults=['orphan','die']",), simulators=1, workers=1, max_env_restarts=1)
+config = EnvironmentConfig("fragile:Fragile", env_kwargs=("faults=['orphan','die']",),
+    simulators=1, workers=1, max_env_restarts=1)
 simulators = make_simulators(config, 1, site=Site(1, root=pathlib.Path({str(tmp_path)!r})))
 simulators.reset(0)
 for _ in range(3):
@@ -111,7 +112,7 @@ def test_a_worker_takes_a_closure_and_has_a_deadline_for_each_simulator():
     name = provide(lambda: Fragile(pause_s=pause_s))
     simulators = fragile(env=name, env_kwargs=(), workers=1, simulators=25, max_env_restarts=0)
     withdraw(name)
-    simulators.groups[0]._timeout_s = 2.0
+    simulators.groups[0]._workers[0].timeout_s = 2.0
     assert play(simulators, 1)[0].observations[:, 0].tolist() == list(range(25))
     simulators.close()
 

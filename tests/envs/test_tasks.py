@@ -184,4 +184,4 @@ def test_minatar_gets_a_time_limit_and_its_rules_are_those_that_are_told() -> No
     check_environment(config)
     env: Any = make_one(config)
     played_by = {"truncated_after": env.spec.max_episode_steps, "sticky_actions": env.unwrapped.game.sticky_action_prob}
-    assert kind_of(config).rules() == played_by == {"truncated_after": 10_000, "sticky_actions": 0.1}
+    assert dict(kind_of(config).describe().rules) == played_by == {"truncated_after": 10_000, "sticky_actions": 0.1}

@@ -10,21 +10,13 @@ import pytest
 from gala_mpi.envs.solvers.solver_env import SolverEnv
 from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import HEADER, Kind, SolverError, answer_in, message
+from gala_mpi.envs.solvers.solver_protocol import HEADER, VERSION, MessageType, SolverError, answer_in, message
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
-# By protocol version: a declaration and a result. The second has two agents and two metrics.
-SOUND = {
-    1: (
-        message(Kind.SPACES, struct.pack("=4i4d", 3, 2, 0, 0, -1, -1, 1, 1)),
-        message(Kind.RESULT, struct.pack("=dq3f", 0.5, 0, 1, 2, 3)),
-    ),
-    2: (
-        message(Kind.SPACES, struct.pack("=4i2d", 3, 1, 0, 2, -1, 1) + b"drag\0lift\0", 2),
-        message(Kind.RESULT, struct.pack("=q10d", 0, *range(10)), 2),
-    ),
-}
+# Of a solver with two agents and two metrics.
+SPACES = message(MessageType.SPACES, struct.pack("=4i2d", 3, 1, 0, 2, -1, 1) + b"drag\0lift\0", VERSION)
+RESULT = message(MessageType.RESULT, struct.pack("=q10d", 0, *range(10)), VERSION)
 EDGES = [struct.pack("=i", value) for value in (0, 1, -1, 2**24 + 1, 2**31 - 1, -(2**31))]
 EDGES += [struct.pack("=d", value) for value in (np.nan, np.inf, -np.inf, 1e308, -1e308)]
 
@@ -65,7 +57,7 @@ class Replay:
         pass
 
     def declaration(self):
-        return self.receive(Kind.SPACES)
+        return self.receive(MessageType.SPACES)
 
     def last_words(self):
         return ""
@@ -86,18 +78,18 @@ def over_a_socket(answers, folder):
     for number, (answer, request_bytes) in enumerate(zip(answers, (32, 20, 32), strict=True)):
         (folder / str(number)).write_bytes(answer)
         script.append(f'head -c {request_bytes} > /dev/null; cat "$0/{number}"')
-        if answer not in (*SOUND[1], *SOUND[2]):
+        if answer not in (SPACES, RESULT):
             break
     return SolverProcess(["bash", "-c", "\n".join(script), str(folder)], 60, folder)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("version", SOUND)
 @pytest.mark.parametrize(("connect", "cases"), [(Replay, 5000), (over_a_socket, 120)])
-def test_damaged_messages(connect, cases, version, tmp_path):
-    rng, outcomes, (spaces, result) = random.Random(0), Counter(), SOUND[version]
+def test_damaged_messages(connect, cases, tmp_path):
+    rng = random.Random(0)
+    outcomes = Counter()
     for _ in range(cases):
-        answers = [spaces, result, result]
+        answers = [SPACES, RESULT, RESULT]
         which = rng.randrange(3)
         answers[which] = damaged(answers[which], rng)
         try:
@@ -107,14 +99,13 @@ def test_damaged_messages(connect, cases, version, tmp_path):
             assert str(error).startswith("solver instance 0 ") and str(error).isprintable(), answers
             outcomes["refused"] += 1
             continue
-        # Only a metric's name may have another length.
-        assert answers[0][:8] == spaces[:8] and (version == 2 or len(answers[0]) == len(spaces))
+        assert answers[0][:8] == SPACES[:8]
         assert env.observation_space.shape == (3,) and (env.action_space.low < env.action_space.high).all()
-        assert len(EnvironmentConfig(log_info=env.declared.metrics).log_info) == 2 * (version - 1)
+        assert len(EnvironmentConfig(log_info=env.declared.metrics).log_info) == 2
         for found, answer in zip(results, answers[1:], strict=True):
-            assert (len(answer), answer[:16]) == (len(result), result[:16])
-            assert found.observations.shape == (version, 3) and answer.endswith(found.observations.tobytes())
-            numbers = np.frombuffer(answer, np.float64, 3 * version - 2, 8 + 8 * version)
+            assert (len(answer), answer[:16]) == (len(RESULT), RESULT[:16])
+            assert found.observations.shape == (2, 3) and answer.endswith(found.observations.tobytes())
+            numbers = np.frombuffer(answer, np.float64, 4, 24)
             assert np.array_equal([*found.rewards, *found.metrics.values()], numbers, equal_nan=True)
         outcomes["accepted"] += 1
     assert outcomes["refused"] > cases / 2 and outcomes["accepted"] > 0

@@ -1,4 +1,4 @@
-"""What a solver's declaration and results say, in either version of the protocol. Local.
+"""What a solver's declaration and results say.
 
 They are checked as any input: a solver with a stray pointer can send anything.
 """
@@ -13,9 +13,8 @@ import numpy as np
 from gymnasium import spaces
 
 from gala_mpi.envs.solvers import solver_protocol as protocol
-from gala_mpi.envs.solvers.solver_protocol import Answer, SolverError
+from gala_mpi.envs.solvers.solver_protocol import SolverError
 from gala_mpi.envs.spaces import Array
-from gala_mpi.legacy import solver_protocol_1 as protocol_1
 
 STATE = struct.Struct("=q")
 
@@ -34,49 +33,39 @@ class Result(NamedTuple):
 class Declaration:
     """What a solver has declared. The spaces are those of one agent."""
 
-    version: int
     observation_space: spaces.Box
     action_space: spaces.Box | spaces.Discrete[Any]
     agents: int
     metrics: tuple[str, ...]
 
     @classmethod
-    def read(cls, answer: Answer) -> Declaration:
+    def read(cls, body: bytes) -> Declaration:
         """That of a SPACES message. Raises SolverError."""
-        version, body = answer
         if len(body) < protocol.SPACES.size:
             raise SolverError(f"sent a short declaration of {len(body)} bytes")
         observations, actions, choices, agents = protocol.SPACES.unpack_from(body)
-        is_legacy = version == protocol_1.VERSION
-        agents = protocol_1.AGENTS if is_legacy else agents
         _require_count("agents", agents, protocol.MOST_AGENTS)
         _require_count("observations", observations, protocol.MOST_OBSERVATIONS // agents)
         _require_count("actions", actions, 1 if choices else protocol.MOST_ACTIONS // agents)
         _require_count("choices", choices or 1, protocol.MOST_ACTIONS)
         end = protocol.SPACES.size + (0 if choices else 16 * actions)
-        if len(body) < end or (is_legacy and len(body) > end):
+        if len(body) < end:
             raise SolverError(f"sent a declaration of {len(body):,} bytes instead of {end:,}")
         taken = spaces.Discrete(choices) if choices else _bounded(body[protocol.SPACES.size : end])
-        seen = spaces.Box(-np.inf, np.inf, (observations,), protocol_1.OBSERVATION_TYPE if is_legacy else np.float64)
-        return cls(version, seen, taken, agents, _names(body[end:]))
+        seen = spaces.Box(-np.inf, np.inf, (observations,), np.float64)
+        return cls(seen, taken, agents, _names(body[end:]))
 
-    def result(self, answer: Answer, *, cut: bool = False) -> Result:
+    def result(self, body: bytes, *, cut: bool = False) -> Result:
         """That of a RESULT message; truncated in any case if the episode is to be `cut`. Raises SolverError."""
-        version, body = answer
-        if version != self.version:
-            raise SolverError(f"changed from protocol version {self.version} to {version}")
-        count, dtype = self.agents * self.observation_space.shape[0], self.observation_space.dtype
+        count = self.agents * self.observation_space.shape[0]
         start = STATE.size + 8 * (self.agents + len(self.metrics))
-        if len(body) != (expected := start + count * np.dtype(dtype).itemsize):
+        if len(body) != (expected := start + 8 * count):
             raise SolverError(f"sent a result of {len(body):,} bytes; {count:,} observations need {expected:,}")
-        if version == protocol_1.VERSION:
-            state, *numbers = protocol_1.state_and_reward(body)
-        else:
-            state, *numbers = struct.unpack_from(f"=q{self.agents + len(self.metrics)}d", body)
+        state, *numbers = struct.unpack_from(f"=q{self.agents + len(self.metrics)}d", body)
         if not protocol.RUNNING <= state <= protocol.TRUNCATED:
             raise SolverError(f"sent the state {state}; expected GALA_RUNNING, GALA_TERMINATED or GALA_TRUNCATED")
         return Result(
-            np.frombuffer(body, dtype, offset=start).reshape(self.agents, -1).copy(),
+            np.frombuffer(body, np.float64, offset=start).reshape(self.agents, -1).copy(),
             numbers[: self.agents],
             state == protocol.TERMINATED,
             state == protocol.TRUNCATED or cut,

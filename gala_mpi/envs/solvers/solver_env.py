@@ -16,7 +16,7 @@ from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.solvers.solver_answers import Declaration, Result
 from gala_mpi.envs.solvers.solver_command import words_of
 from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import RESET, Channel, Kind, Pool, SolverError, message
+from gala_mpi.envs.solvers.solver_protocol import RESET, MessageType, Pool, SolverChannel, SolverError, message
 from gala_mpi.envs.spaces import Array
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError, note_progress
@@ -32,7 +32,7 @@ Arguments = Callable[[Instance], Sequence[str]]
 launched: Pool | None = None
 """This rank's share of the solver's ranks, if the job has any."""
 # Within `side_by_side`: those that are starting, until `make_solver` takes them.
-_starting: dict[Instance, Channel] = {}
+_starting: dict[Instance, SolverChannel] = {}
 
 
 @contextlib.contextmanager
@@ -63,9 +63,9 @@ def make_solver(config: EnvironmentConfig, arguments: Arguments = lambda instanc
     return SolverEnv(channel, instance.index, instance.seed, os.fsencode(instance.folder), config.max_episode_steps)
 
 
-def _start(config: EnvironmentConfig, instance: Instance, arguments: Sequence[str]) -> Channel:
+def _start(config: EnvironmentConfig, instance: Instance, arguments: Sequence[str]) -> SolverChannel:
     timeout_s, folder = SHARE * config.simulator_timeout_s, instance.folder
-    channel: Channel
+    channel: SolverChannel
     if config.env_command is not None:
         words = [*words_of(config.env_command), *arguments]
         channel = SolverProcess([instance.fill(word) for word in words], timeout_s, folder)
@@ -84,11 +84,11 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     `reset` and `step` serve a single agent; several need `SolverAgents`.
     """
 
-    def __init__(self, channel: Channel, index: int, seed: int, folder: bytes, limit: int | None = None) -> None:
+    def __init__(self, channel: SolverChannel, index: int, seed: int, folder: bytes, limit: int | None = None) -> None:
         self.channel, self._name = channel, f"solver instance {index} ({channel.name})"
         self._limit, self._steps = limit, 0
-        self._call: tuple[Kind, int | None] = (Kind.RESET, None)
-        self._ahead: deque[tuple[tuple[Kind, int | None], Result | SolverError]] = deque()
+        self._call: tuple[MessageType, int | None] = (MessageType.RESET, None)
+        self._ahead: deque[tuple[tuple[MessageType, int | None], Result | SolverError]] = deque()
         channel.greet(index, seed, folder)
         try:
             self.declared = Declaration.read(channel.declaration())
@@ -111,14 +111,14 @@ class SolverEnv(gymnasium.Env[Array, Any]):
 
     def reset_all(self, seed: int | None) -> Result:
         """As `reset`, for all agents."""
-        if not self._is_ahead(Kind.RESET, seed):
+        if not self._is_ahead(MessageType.RESET, seed):
             self.begin_reset(seed)
             self.finish()
         return self._result()
 
     def step_all(self, actions: Any) -> Result:
         """Take the actions (agents, ...) of all agents."""
-        if not self._is_ahead(Kind.STEP):
+        if not self._is_ahead(MessageType.STEP):
             self.begin_step(actions)
             self.finish()
         return self._result()
@@ -130,26 +130,26 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     def begin_reset(self, seed: int | None = None) -> None:
         """Request a new episode."""
         super().reset(seed=seed)
-        self._call, self._steps = (Kind.RESET, seed), 0
-        self.channel.send(message(Kind.RESET, RESET.pack(self.np_random.integers(1, SEEDS))))
+        self._call, self._steps = (MessageType.RESET, seed), 0
+        self.channel.send(message(MessageType.RESET, RESET.pack(self.np_random.integers(1, SEEDS))))
 
     def begin_step(self, actions: Any) -> None:
         """Request a step."""
         self._ahead.clear()
-        self._call, self._steps = (Kind.STEP, None), self._steps + 1
-        self.channel.send(message(Kind.STEP, np.asarray(actions, np.float64).tobytes()))
+        self._call, self._steps = (MessageType.STEP, None), self._steps + 1
+        self.channel.send(message(MessageType.STEP, np.asarray(actions, np.float64).tobytes()))
 
     def finish(self) -> bool:
         """Wait for the answer to the request, and keep it or the error; returns whether the episode has ended."""
         try:
-            result = self.declared.result(self.channel.receive(Kind.RESULT), cut=self._steps == self._limit)
+            result = self.declared.result(self.channel.receive(MessageType.RESULT), cut=self._steps == self._limit)
         except SolverError as error:
             self._ahead.append((self._call, error))
             return False
         self._ahead.append((self._call, result))
         return result.terminated or result.truncated
 
-    def _is_ahead(self, kind: Kind, seed: int | None = None) -> bool:
+    def _is_ahead(self, kind: MessageType, seed: int | None = None) -> bool:
         if self._ahead and self._ahead[0][0] != (kind, seed):
             self._ahead.clear()
         return bool(self._ahead)

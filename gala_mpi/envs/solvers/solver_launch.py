@@ -18,9 +18,8 @@ from mpi4py import MPI
 
 from gala_mpi import output
 from gala_mpi.envs.solvers.solver_pool import RankPool, uneven
-from gala_mpi.envs.solvers.solver_protocol import MAGIC, REQUEST_VERSION, VERSIONS, other_version
+from gala_mpi.envs.solvers.solver_protocol import MAGIC, REQUEST_VERSION, VERSION, other_version
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR, EXIT_OK
-from gala_mpi.legacy import solver_protocol_1 as protocol_1
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.units import spans
@@ -47,7 +46,7 @@ class Launch:
     def __init__(self, world: MPI.Intracomm) -> None:
         self.comm = world
         self.pool: RankPool | None = None
-        solvers, version = _solver_ranks(world, float(os.environ.get(START_VARIABLE) or START_WITHIN_S))
+        solvers = _solver_ranks(world, float(os.environ.get(START_VARIABLE) or START_WITHIN_S))
         if not solvers:
             return
         # Not at the top: it imports Gymnasium.
@@ -55,7 +54,7 @@ class Launch:
 
         both = world.Dup()
         self.comm = cast("MPI.Intracomm", both.Split(LEARNER, world.rank))
-        self.pool = solver_env.launched = RankPool(both, solvers, self.comm.rank, self.comm.size, version)
+        self.pool = solver_env.launched = RankPool(both, solvers, self.comm.rank, self.comm.size)
 
     def end(self, code: int) -> None:
         """Close the solver. If a rank of it does not close, abort the job with `code`. Collective over `comm`."""
@@ -74,8 +73,8 @@ class Launch:
         self.pool.release()
 
 
-def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> tuple[list[int], int]:
-    """The ranks of `world` that belong to a solver, and their protocol version, by the roll call. Collective."""
+def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
+    """The ranks of `world` that belong to a solver, by the roll call. Collective."""
     answers = bytearray(ROLL_CALL.size * world.size)
     own = ROLL_CALL.pack(MAGIC, REQUEST_VERSION, LEARNER)
     call = world.Iallgather([own, MPI.BYTE], [answers, MPI.BYTE])
@@ -91,16 +90,13 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> tuple[list[int], in
         magic, version, role = roles[rank]
         if (magic, role) != (MAGIC, SOLVER_RANK):
             _refuse(f"world rank {rank} is neither this gala-mpi nor a solver; {MISSING}", speaks=speaks)
-        if version not in VERSIONS:
+        if version != VERSION:
             _refuse(f"the solver on world rank {rank} {other_version(version)}", speaks=speaks)
-    version, *others = sorted({roles[rank][1] for rank in solvers}) or [REQUEST_VERSION]
-    if others:
-        _refuse("the solver's ranks use different protocol versions; build all with one library", speaks=speaks)
     # With --eval-every there is one instance more, which only the settings tell.
     with_one_more = any(len(solvers) % count == 0 for count in range(learners + 1, len(solvers) + 1, learners))
-    if len(solvers) % learners and (protocol_1.needs_equal_shares(version, learners) or not with_one_more):
+    if len(solvers) % learners and not with_one_more:
         _refuse(uneven(learners, len(solvers)), speaks=speaks)
-    return solvers, version
+    return solvers
 
 
 def _refuse(reason: str, *, speaks: bool) -> NoReturn:

@@ -17,9 +17,8 @@ from pathlib import Path
 from mpi4py import MPI
 
 from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, quoted, writers_in
-from gala_mpi.envs.solvers.solver_protocol import WELCOME, Answer, Kind, SolverError, answer_in, message, silence
+from gala_mpi.envs.solvers.solver_protocol import WELCOME, MessageType, SolverError, answer_in, message, silence
 from gala_mpi.errors import ConfigError
-from gala_mpi.legacy import solver_protocol_1 as protocol_1
 from gala_mpi.mpi.waiting import wait_until
 
 # After a failure, some ranks of the instance may wait for the others for ever.
@@ -37,10 +36,10 @@ def uneven(learners: int, ranks: int) -> str:
 
 
 class RankPool:
-    """The share of one `learner` of so many in the solver's `ranks` in `comm`, which use this protocol `version`."""
+    """The share of one `learner` of so many in the solver's `ranks` in `comm`."""
 
-    def __init__(self, comm: MPI.Intracomm, ranks: list[int], learner: int, learners: int, version: int) -> None:
-        self._comm, self._all, self._learner, self._learners, self._version = comm, ranks, learner, learners, version
+    def __init__(self, comm: MPI.Intracomm, ranks: list[int], learner: int, learners: int) -> None:
+        self._comm, self._all, self._learner, self._learners = comm, ranks, learner, learners
         # Places in `ranks`. Each has one learner even if the shares are uneven: somebody must close it.
         self._share = range(learner * len(ranks) // learners, (learner + 1) * len(ranks) // learners)
         self._reserved, self._evaluators = range(0), 0
@@ -65,8 +64,6 @@ class RankPool:
             return
         training, total = self._learners * simulators, len(self._all)
         size, rest = divmod(total, instances := training + evaluators)
-        if protocol_1.needs_equal_shares(self._version, self._learners):
-            raise ConfigError.because("eval_every", protocol_1.UNEQUAL_SHARES)
         if rest:
             raise ConfigError.because(
                 "eval_every",
@@ -87,8 +84,7 @@ class RankPool:
         else:
             places = self._places(number, instances)
         if number not in self._instances:
-            counted_from = protocol_1.first_counted_rank(self._version, self._share)
-            tag = 1 + (places.start - counted_from) // len(places)
+            tag = 1 + places.start // len(places)
             self._instances[number] = SolverRanks(self, self._all[places.start : places.stop], places.start, tag)
         instance = self._instances[number]
         if instance.taken:
@@ -139,7 +135,7 @@ class RankPool:
 
     def close(self) -> list[int]:
         """Tell all ranks to leave their main loops; returns those that have not called gala_close in time."""
-        self.post(self._ranks, message(Kind.CLOSE))
+        self.post(self._ranks, message(MessageType.CLOSE))
         waiting, instances = set(self._ranks), self._instances.values()
 
         def closed() -> bool:
@@ -158,18 +154,18 @@ class RankPool:
 
     def release(self) -> None:
         """Let the ranks return from gala_close."""
-        self.post(self._ranks, message(Kind.RELEASE))
+        self.post(self._ranks, message(MessageType.RELEASE))
         wait_until(lambda: MPI.Request.Testall(self._sending), CLOSE_UNUSED_WITHIN_S)
 
 
 class SolverRanks:
-    """A `Channel` to the ranks of one instance. MPI cannot start them again: a restart reuses them, if they answer."""
+    """A `SolverChannel` to the ranks of one instance. MPI cannot start them again: a restart reuses them, if they answer."""
 
     def __init__(self, pool: RankPool, ranks: list[int], first: int, tag: int) -> None:
         self._pool, self.ranks, self._first, self.tag = pool, ranks, first, tag
         self.name = f"world rank {ranks[0]}" if len(ranks) == 1 else f"world ranks {ranks[0]} to {ranks[-1]}"
         self.taken, self.idle, self.timeout_s = False, True, 0.0
-        self._spaces: Answer | None = None
+        self._spaces: bytes | None = None
         self.folder: Path | None = None
         self._greeting, self._last_sender = False, 0
         self._failure = "has not answered"
@@ -181,13 +177,13 @@ class SolverRanks:
             logs = [log_of(self.folder, rank) for rank in range(len(self.ranks))]
             self._pool.after_close.append(LogLimit(logs).close)
             identity = WELCOME.pack(index, seed, self._first, len(self.ranks))
-            self.send(message(Kind.WELCOME, identity + folder))
+            self.send(message(MessageType.WELCOME, identity + folder))
 
-    def declaration(self) -> Answer:
+    def declaration(self) -> bytes:
         """Its SPACES. Raises SolverError."""
         if self._greeting:
             self._greeting = False
-            self._spaces = self.receive(Kind.SPACES)
+            self._spaces = self.receive(MessageType.SPACES)
         if not self.idle or self._spaces is None:
             raise SolverError(f"{self._failure} (MPI cannot restart its ranks)")
         return self._spaces
@@ -201,7 +197,7 @@ class SolverRanks:
         self.idle = False
         self._pool.post(self.ranks, message)
 
-    def receive(self, kind: Kind) -> Answer:
+    def receive(self, kind: MessageType) -> bytes:
         """The answer. Raises SolverError."""
         found: tuple[int, bytearray] | None = None
 

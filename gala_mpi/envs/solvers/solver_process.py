@@ -17,8 +17,7 @@ from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, open_log, quoted
 from gala_mpi.envs.solvers.solver_protocol import (
     HEADER,
     WELCOME,
-    Answer,
-    Kind,
+    MessageType,
     SolverError,
     answer_in,
     length_of,
@@ -37,7 +36,7 @@ UNBUFFERED = {"GFORTRAN_UNBUFFERED_PRECONNECTED": "y"}
 
 
 class SolverProcess:
-    """A `Channel` to the program that `words` start. Raises SolverError if it cannot start.
+    """A `SolverChannel` to the program that `words` start. Raises SolverError if it cannot start.
 
     Its output goes to a log in `folder`. Without one it goes to stderr, as our own output may be JSON.
     """
@@ -67,12 +66,12 @@ class SolverProcess:
         """Tell the instance which it is, the first time."""
         if not self._greeted:
             self._greeted = True
-            self.send(message(Kind.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
+            self.send(message(MessageType.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
 
-    def declaration(self) -> Answer:
+    def declaration(self) -> bytes:
         """Its SPACES. Raises SolverError. The deadline begins now: until here it has shared the cores with others."""
         self._deadline_s = _native.running_s() + self._timeout_s
-        answer = self.receive(Kind.SPACES)
+        answer = self.receive(MessageType.SPACES)
         self._tree.note()
         return answer
 
@@ -94,7 +93,7 @@ class SolverProcess:
             # It may have sent the reason before it ended.
             self._unsent = memoryview(b"")
 
-    def receive(self, kind: Kind) -> Answer:
+    def receive(self, kind: MessageType) -> bytes:
         """The answer. Raises SolverError."""
         # A healthy instance may have been held up by its full socket, while we waited for another.
         self._deadline_s = max(self._deadline_s, _native.running_s() + self._timeout_s / 10)
@@ -109,7 +108,7 @@ class SolverProcess:
             elif chunk is None:
                 raise SolverError(silence(kind, self._timeout_s))
             else:
-                when = "it called gala_connect and gala_declare" if kind == Kind.SPACES else "it got GALA_STOP"
+                when = "it called gala_connect and gala_declare" if kind == MessageType.SPACES else "it got GALA_STOP"
                 raise SolverError(f"{self._ending()} before {when}")
         # A failure may follow a result at once: it is the answer that matters.
         first = length_of(received)
@@ -148,7 +147,7 @@ class SolverProcess:
     def close(self) -> None:
         """Ask an idle solver to end, then kill what is left of it and its programs."""
         if self._idle:
-            self.send(message(Kind.CLOSE))
+            self.send(message(MessageType.CLOSE))
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(CLOSE_WITHIN_S)
         self._tree.kill()

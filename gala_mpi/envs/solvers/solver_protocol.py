@@ -15,8 +15,8 @@ A message is a header (`GALA`, version u16, kind u16, bytes of the body u64) and
 | CLOSED | solver | none; MPI only |
 | RELEASE | learner | none; MPI only: all ranks have closed, and may finalize |
 
-That is version 2; `legacy.solver_protocol_1` has what differs in version 1. The learner's messages are the same in
-both, and carry version 1, so that either library accepts them.
+That is version 2. The learner's messages have not changed since version 1, and carry that number. So a solver of any
+version answers the first one, and its header tells whether it has to be rebuilt.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from enum import IntEnum
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from gala_mpi.user_code import SimulatorError
 
 SOLVER = "solver"
 """The value of `--env` for both forms of launch."""
-MAGIC, REQUEST_VERSION, VERSION = b"GALA", 1, 2
-VERSIONS = range(1, VERSION + 1)
+MAGIC = b"GALA"
+REQUEST_VERSION = 1
+VERSION = 2
 HEADER = struct.Struct("=4sHHQ")
 WELCOME = SPACES = struct.Struct("=4i")
 RESET = struct.Struct("=i")
@@ -42,7 +43,7 @@ LONGEST_BODY = 8 * (1 + MOST_AGENTS + MOST_METRICS + MOST_OBSERVATIONS)
 LONGEST_TEXT = 300
 
 
-class Kind(IntEnum):
+class MessageType(IntEnum):
     """What a message is."""
 
     WELCOME = 1
@@ -60,14 +61,7 @@ class SolverError(SimulatorError):
     """A solver has failed. The text begins with the verb: the environment adds which solver it is."""
 
 
-class Answer(NamedTuple):
-    """A message of a solver."""
-
-    version: int
-    body: bytes
-
-
-class Channel(Protocol):
+class SolverChannel(Protocol):
     """The learner's connection to one instance of a solver. Its methods are local."""
 
     name: str
@@ -75,7 +69,7 @@ class Channel(Protocol):
     def greet(self, index: int, seed: int, folder: bytes) -> None:
         """Tell the instance which it is, unless that has been done. It does not wait."""
 
-    def declaration(self) -> Answer:
+    def declaration(self) -> bytes:
         """Its SPACES, after `greet`. Raises SolverError, at the latest at the deadline."""
 
     def last_words(self) -> str:
@@ -84,7 +78,7 @@ class Channel(Protocol):
     def send(self, message: bytes) -> None:
         """Send a request. If that fails, `receive` raises."""
 
-    def receive(self, kind: Kind) -> Answer:
+    def receive(self, kind: MessageType) -> bytes:
         """The answer, which must be of this kind. Raises SolverError, at the latest at the deadline."""
 
     def close(self) -> None:
@@ -100,7 +94,7 @@ class Pool(Protocol):
     def reserve(self, simulators: int, evaluators: int) -> None:
         """Set an instance aside for each of the first learners, who all have so many others. Raises ConfigError."""
 
-    def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> Channel:
+    def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> SolverChannel:
         """One of so many instances of equal size, until it is closed. Local. Raises SolverError."""
 
     def ranks_of_each(self) -> int:
@@ -110,7 +104,7 @@ class Pool(Protocol):
         """Return the ids of those that run on this node. They are the launcher's children, and not the learner's."""
 
 
-def message(kind: Kind, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
+def message(kind: MessageType, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
     """A message with its header."""
     return HEADER.pack(MAGIC, version, kind, len(body)) + body
 
@@ -118,7 +112,7 @@ def message(kind: Kind, body: bytes = b"", version: int = REQUEST_VERSION) -> by
 def other_version(version: int) -> str:
     """What to say of a solver that was built for another protocol."""
     return (
-        f"uses protocol version {version}, and this gala-mpi 1 to {VERSION}; rebuild it with the library in "
+        f"uses protocol version {version}, and this gala-mpi {VERSION}; rebuild it with the library in "
         "`gala-mpi --solver-dir`"
     )
 
@@ -130,22 +124,23 @@ def length_of(received: bytes | bytearray) -> int:
     magic, version, _, length = HEADER.unpack_from(received)
     if magic != MAGIC:
         raise SolverError(f"sent {bytes(received[:8])!r}, which begins no message; use only the calls of gala_solver.h")
-    if version not in VERSIONS:
+    if version != VERSION:
         raise SolverError(other_version(version))
     if length > LONGEST_BODY:
         raise SolverError(f"announced a message of {length:,} bytes; the limit is {LONGEST_BODY:,}")
     return int(HEADER.size + length)
 
 
-def answer_in(received: bytes | bytearray, expected: Kind) -> Answer:
+def answer_in(received: bytes | bytearray, expected: MessageType) -> bytes:
     """One whole message. Raises SolverError if it is malformed, of another kind, or reports a failure."""
     if len(received) != (length := length_of(received)):
         what = "a short message" if len(received) < length else "more than one message"
         raise SolverError(f"sent {what}: {len(received):,} bytes instead of {length:,}")
-    (_, version, kind, _), body = HEADER.unpack_from(received), bytes(received[HEADER.size :])
+    _, _, kind, _ = HEADER.unpack_from(received)
+    body = bytes(received[HEADER.size :])
     if kind == expected:
-        return Answer(version, body)
-    if kind == Kind.FAILURE:
+        return body
+    if kind == MessageType.FAILURE:
         raise SolverError(f"failed: {printable(body[:LONGEST_TEXT])}")
     raise SolverError(f"sent a message of kind {kind} instead of {expected.name}")
 
@@ -155,7 +150,7 @@ def printable(text: bytes) -> str:
     return "".join(letter if letter.isprintable() else " " for letter in text.decode(errors="replace"))
 
 
-def silence(expected: Kind, timeout_s: float) -> str:
+def silence(expected: MessageType, timeout_s: float) -> str:
     """What to say of a solver whose answer has not come."""
-    calls = "gala_connect and gala_declare" if expected == Kind.SPACES else "gala_send"
+    calls = "gala_connect and gala_declare" if expected == MessageType.SPACES else "gala_send"
     return f"has not called {calls} within {timeout_s:g} s; if it needs longer, raise --simulator-timeout-s"
