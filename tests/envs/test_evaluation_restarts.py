@@ -15,16 +15,16 @@ from gala_mpi.train.evaluation.process import ChildEvaluator
 
 
 @pytest.mark.extended
-def test_a_restart_is_an_event_of_the_rank_and_a_long_step_leaves_no_process(tmp_path, caplog, monkeypatch):
-    environment = EnvironmentConfig("fragile:Fragile", ("faults=['nan','hang']",), simulators=1, max_env_restarts=1)
+def test_a_restart_is_an_event_of_the_rank_and_a_long_step_leaves_no_process(tmp_path, caplog):
+    environment = EnvironmentConfig(
+        "fragile:Fragile", env_kwargs=("faults=['nan','hang']",), simulators=1, max_env_restarts=1
+    )
     config, simulators = TrainConfig(environment=environment), make_simulators(environment, 1)
     policy = make_policy(config.policy, simulators.observations, simulators.actions, drawn_by(1))
     child = ChildEvaluator(config, Site(1, root=tmp_path), layout_of(simulators, environment))
     child.submit({PARAMETERS + name: one.detach().numpy() for name, one in policy.named_parameters()})
     pid, deadline_s = tmp_path / "simulators" / "00001" / "hang", time.monotonic() + 60
     child.result(lambda: (caplog.records and pid.exists()) or time.monotonic() > deadline_s, wait=True)
-    # Killed in its step: with the pipe closed, it could end at its next sign of life.
-    monkeypatch.setattr(child._pipe, "close", lambda: None)
     child.close()
     assert [record.event for record in caplog.records] == ["env_restart"]
     assert_ended(tmp_path, "hang")

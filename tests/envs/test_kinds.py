@@ -3,12 +3,18 @@
 import os
 from contextlib import closing
 
+import gymnasium
 import numpy as np
 import pytest
 from conftest import SUPPORT
+from gymnasium.envs.registration import EnvSpec
+from kind_contract import check_contract
 from room_kind import RoomKind
+from solver_programs import beside, built_probe
+from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.envs.kinds import registry
+from gala_mpi.envs.kinds.kind import EnvInfo
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
@@ -42,6 +48,31 @@ except gala_mpi.ConfigError as error:
 else:
     raise AssertionError("resumed in another room")
 """
+BESIDE_A_SOLVER = """
+from pathlib import Path
+
+from kind_contract import check_contract
+
+import gala_mpi
+from gala_mpi.settings import EnvironmentConfig
+
+with gala_mpi.beside_solvers():
+    check_contract(EnvironmentConfig("solver", simulators=2, max_episode_steps=4), "MpiSolver", Path())
+"""
+# It has only a vector, which resets in the step after an episode's end.
+LATE = EnvSpec("Late-v0", vector_entry_point="gymnasium.envs.classic_control.cartpole:CartPoleVectorEnv")
+CASES = {
+    "id": ("Gymnasium", {"env": "Pendulum-v1"}),
+    "workers": ("Gymnasium", {"env": "CartPole-v1", "workers": 1}),
+    "own vector": ("Gymnasium", {"env": LATE.id}),
+    "agents": ("Gymnasium", {"env": "mpe2.simple_spread_v4:parallel_env"}),
+    "atari": ("Atari", {"env": "ALE/Pong-v5", "max_episode_steps": None, "max_frames": 16}),
+    "minatar": ("MinAtar", {"env": "MinAtar/Breakout-v1"}),
+    "rank group": ("MpiGroup", {"env": "CartPole-v1", "ranks_per_simulator": 2}),
+    "solver": ("Solver", {}),
+    "task file": ("TaskFileKind", {}),
+    "new kind": ("RoomKind", {}),
+}
 
 
 @pytest.fixture
@@ -60,20 +91,33 @@ def test_a_new_kind_trains_resumes_and_evaluates(one_mpi, room, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("settings", "name"),
-    [
-        ({"env": "CartPole-v1"}, "Gymnasium"),
-        ({"env": "mpe2.simple_spread_v3:parallel_env"}, "Gymnasium"),
-        ({"env": "PongNoFrameskip-v4"}, "Gymnasium"),
-        ({"env": "ale_py:ALE/Pong-v5"}, "Atari"),
-        ({"env": "MinAtar/Breakout-v1"}, "MinAtar"),
-        ({"env": "flow:Channel", "ranks_per_simulator": 2}, "MpiGroup"),
-        ({"env_command": "./solver"}, "Solver"),
-        ({"env": "solver"}, "MpiSolver"),
-    ],
+    ("kind", "settings"), [pytest.param(*case, id=name, marks=pytest.mark.extended) for name, case in CASES.items()]
 )
-def test_each_name_has_its_kind(settings, name):
-    assert type(kind_of(EnvironmentConfig(**settings))).__name__ == name
+def test_each_kind_keeps_the_contract(kind, settings, room, task, once, tmp_path, monkeypatch):
+    made_here = {
+        "RoomKind": lambda: {"env": room},
+        "TaskFileKind": lambda: {"env": str(task().file.path)},
+        "Solver": lambda: {"env_command": built_probe(once)},
+    }
+    config = EnvironmentConfig(**{"simulators": 2, "max_episode_steps": 4} | settings | made_here.get(kind, dict)())
+    monkeypatch.setitem(gymnasium.registry, LATE.id, LATE)
+    check_contract(config, kind, tmp_path)
+
+
+@pytest.mark.extended
+def test_an_mpi_solver_keeps_the_contract(one_mpi, once, tmp_path):
+    done = one_mpi.run(1, "-c", BESIDE_A_SOLVER, *beside(2, built_probe(once, one_mpi)), cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_contract_covers_all_kinds():
+    covered = {kind for kind, _ in CASES.values()} | {"MpiSolver"}
+    assert covered >= {name.partition(":")[2] for name in registry.KINDS}
+
+
+@pytest.mark.parametrize(("env", "name"), [("PongNoFrameskip-v4", "Gymnasium"), ("ale_py:ALE/Pong-v5", "Atari")])
+def test_other_spellings_of_a_game_have_their_kind(env, name):
+    assert type(kind_of(EnvironmentConfig(env))).__name__ == name
 
 
 def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_path):
@@ -112,7 +156,7 @@ def test_simulators_that_cannot_share_a_process_get_workers(room, monkeypatch):
     config = EnvironmentConfig(env=room, simulators=3)
     with closing(make_simulators(config, 1)) as together:
         expected = together.reset(5)
-    monkeypatch.setattr(RoomKind, "most_per_process", 2)
+    monkeypatch.setattr(RoomKind, "describe", lambda self: EnvInfo(most_per_process=2))
     with closing(make_simulators(config, 1)) as apart:
         assert len(apart.groups[0]._workers) == 2
         np.testing.assert_array_equal(apart.reset(5), expected)

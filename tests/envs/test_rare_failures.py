@@ -50,7 +50,7 @@ class Flaky(gymnasium.Env):
 
 def flaky(simulators, workers=0, **kwargs):
     given = tuple(f"{key}={value}" for key, value in kwargs.items())
-    config = EnvironmentConfig("test_rare_failures:Flaky", given, simulators=simulators, workers=workers)
+    config = EnvironmentConfig("test_rare_failures:Flaky", env_kwargs=given, simulators=simulators, workers=workers)
     return closing(make_simulators(config, 1))
 
 

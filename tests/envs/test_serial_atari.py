@@ -49,6 +49,6 @@ def test_pixels_rewards_ends_and_info_are_those_of_ale(game, steps, rules):
 
 
 def test_several_threads_and_other_builds_use_the_vector_of_ale(monkeypatch):
-    assert not isinstance(make_simulators(EnvironmentConfig(simulators=2), 2).groups[0], SerialAtari)
+    assert not isinstance(make_simulators(EnvironmentConfig(simulators=2), 2).groups[0].emulators, SerialAtari)
     monkeypatch.setattr(ale_py, "__version__", "0.1")
-    assert not isinstance(make_simulators(EnvironmentConfig(simulators=1), 1).groups[0], SerialAtari)
+    assert not isinstance(make_simulators(EnvironmentConfig(simulators=1), 1).groups[0].emulators, SerialAtari)

@@ -84,7 +84,7 @@ class Switch(Level):
 
 
 def made(name, *kwargs, options=None, **settings):
-    config = EnvironmentConfig(f"test_shared_state:{name}", kwargs, **{"simulators": 2} | settings)
+    config = EnvironmentConfig(f"test_shared_state:{name}", env_kwargs=kwargs, **{"simulators": 2} | settings)
     return closing(make_simulators(config, 2, **options or {}))
 
 

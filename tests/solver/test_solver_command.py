@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 from gymnasium import Wrapper, spaces
-from solver_programs import assert_all_ended, built_probe, noted, probe_of_the_next_version
+from solver_programs import assert_all_ended, built_probe, noted, probe_of_version
 from started_solvers import started
 
 from gala_mpi.envs.instance import current_instance
@@ -119,9 +119,10 @@ def test_a_program_that_never_connects_is_refused_at_the_deadline(tmp_path):
         started("sleep 1000", tmp_path, simulator_timeout_s=0.2)
 
 
-def test_another_protocol_version_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match=r"protocol version 3, .* rebuild"):
-        started(probe_of_the_next_version(tmp_path), tmp_path)
+@pytest.mark.parametrize("version", [1, 3])
+def test_another_protocol_version_is_refused(version, tmp_path):
+    with pytest.raises(ConfigError, match=rf"protocol version {version}, .* rebuild it with the library"):
+        started(probe_of_version(version, tmp_path), tmp_path)
 
 
 def test_a_solver_that_is_run_by_hand_says_how_to_start_it(probe):

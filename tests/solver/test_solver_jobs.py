@@ -6,7 +6,7 @@ import signal
 
 import pytest
 from conftest import finish, told, wait_while_running
-from solver_programs import assert_all_ended, beside, built_probe, noted, probe_of_the_next_version
+from solver_programs import assert_all_ended, beside, built_probe, noted, probe_of_version
 
 TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--rollout-steps", "8", "--epochs", "1")
 EVAL = ("-m", "gala_mpi", "eval", "--episodes", "2", "--json")
@@ -102,8 +102,18 @@ def test_a_launch_that_does_not_fit_is_refused(one_mpi, once, tmp_path, learners
 
 
 def test_an_mpi_solver_of_another_version_is_refused(one_mpi, tmp_path):
-    done = one_mpi.run(1, *TRAIN, *beside(1, probe_of_the_next_version(tmp_path, one_mpi)), cwd=tmp_path)
-    assert done.returncode == 2 and "uses protocol version 3" in done.stderr, done.stderr
+    done = one_mpi.run(1, *TRAIN, *beside(1, probe_of_version(1, tmp_path, one_mpi)), cwd=tmp_path)
+    assert done.returncode == 2 and done.stderr.count("uses protocol version 1") == 1, done.stderr
+
+
+@pytest.mark.extended
+def test_an_evaluation_keeps_its_temporary_folders_until_the_solver_has_closed(one_mpi, once, tmp_path):
+    """The probe writes to its folder after GALA_STOP."""
+    solver = beside(2, built_probe(once, one_mpi), "discrete")
+    done = one_mpi.run(1, *TRAIN, "--total-steps=8", "--out=run", *solver, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    done = one_mpi.run(2, *EVAL, "run", *solver, cwd=tmp_path, env={"TMPDIR": str(tmp_path)})
+    assert done.returncode == 0 and not list(tmp_path.glob("gala-mpi-*/simulators")), done
 
 
 def test_an_mpi_program_that_never_connects_is_refused_at_the_deadline(mpi, once, tmp_path):

@@ -8,7 +8,7 @@ from pathlib import Path
 import gymnasium
 import numpy as np
 
-from gala_mpi.envs.kinds.kind import Kind
+from gala_mpi.envs.kinds.kind import Kind, StoredEnvironment
 from gala_mpi.errors import ConfigError
 
 STORED = "trained.room"
@@ -59,10 +59,15 @@ class RoomKind(Kind):
     def first_lines(self, run, ranks, evaluators):
         return [f"room: it loses {read_loss(self.config.env):.0%} in a step"]
 
-    def store(self, run):
-        (run / STORED).write_text(str(read_loss(self.config.env)))
+    def stored_in(self, run):
+        return StoredRoom(run, self.config)
 
-    def check_resume(self, run):
-        if (run / STORED).exists() and read_loss(run / STORED) != read_loss(self.config.env):
+
+class StoredRoom(StoredEnvironment):
+    def write(self):
+        (self.run / STORED).write_text(str(read_loss(self.config.env)))
+
+    def check_resume(self):
+        if (self.run / STORED).exists() and read_loss(self.run / STORED) != read_loss(self.config.env):
             raise ConfigError.because("env", "the room has changed; restore its file, or start a new run")
         return []

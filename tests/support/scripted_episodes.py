@@ -1,4 +1,4 @@
-"""What several test modules share with test_environments.py."""
+"""Episodes for `scripted.ScriptedEnv`: the reward, the two flags and the lives of each step."""
 
 from __future__ import annotations
 

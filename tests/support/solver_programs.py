@@ -35,9 +35,9 @@ def built_jets(once, mpi=None):
     return str(once(name, lambda folder: compile_probe(folder, mpi, source="jets.c")) / "probe")
 
 
-def probe_of_the_next_version(folder, mpi=None):
+def probe_of_version(version, folder, mpi=None):
     header = shutil.copytree(LIBRARY, folder / "library") / "gala_protocol.h"
-    header.write_text(header.read_text().replace("PROTOCOL_VERSION 2", "PROTOCOL_VERSION 3"))
+    header.write_text(header.read_text().replace("PROTOCOL_VERSION 2", f"PROTOCOL_VERSION {version}"))
     return compile_probe(folder, mpi, header.parent)
 
 
