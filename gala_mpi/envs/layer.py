@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 from gala_mpi.envs.environments import Simulators, SimulatorsProtocol
 from gala_mpi.envs.spaces import Array
@@ -81,3 +82,15 @@ class Layer(SimulatorsProtocol):
     def _transcribe_step(self, step: Step, actions: Array, group: int) -> None:
         if self.transcriber:
             step.transitions = self.transcriber.note(self.rows(group), actions, step.raw_rewards, step, step.finals)
+
+
+LayerT = TypeVar("LayerT", bound=Layer)
+
+
+def find_layer(simulators: Simulators, layer_class: type[LayerT]) -> LayerT | None:
+    """Return the outermost layer of this class around some simulators, if there is one."""
+    while isinstance(simulators, Layer):
+        if isinstance(simulators, layer_class):
+            return simulators
+        simulators = simulators._inner
+    return None

@@ -137,7 +137,7 @@ def test_another_order_below_a_flattening_wrapper_is_refused():
         adopt(make_simulators(one, 1), one, layout_of(make_simulators(other, 1), other), "the run")
 
 
-@pytest.mark.parametrize(("text", "said"), [('{"format": 3}', "newer gala-mpi"), ('{"format": 1}', "parts is not")])
+@pytest.mark.parametrize(("text", "said"), [('{"format": 3}', "newer gala-mpi"), ('{"format": 1}', "lacks the key parts")])
 def test_a_layout_that_cannot_be_read_is_refused(tmp_path, text, said):
     (tmp_path / "spaces.json").write_text(text)
     with pytest.raises(UsageError, match=said):

@@ -54,7 +54,11 @@ def test_a_project_in_cxx_and_fortran_needs_no_mpi(tmp_path):
 
 @pytest.fixture
 def solver(mpi, once):
-    """`solver(form, strength)`: the arguments that launch the example."""
+    return launcher(mpi, once)
+
+
+def launcher(mpi, once):
+    """Return `solver(form, strength)`, which gives the arguments that launch the example."""
     require_fortran()
     folder = once(f"ks-{mpi.name}", lambda folder: build(EXAMPLE, folder, f"-DMPI_C_COMPILER={mpicc(mpi)}"))
 
@@ -78,22 +82,32 @@ def mean_return(mpi, run, launch):
     return found["policies"][0]["mean"]["value"]
 
 
+def first_run(mpi, solver, once):
+    """The run with the default seed, 1, and its mean returns with and without the jets."""
+
+    def learn(folder):
+        train(mpi, folder / "run", solver("command"))
+        returns = [mean_return(mpi, folder / "run", solver("command", strength)) for strength in "10"]
+        (folder / "returns.json").write_text(json.dumps(returns))
+
+    folder = once("ks-run", learn)
+    return folder / "run", *json.loads((folder / "returns.json").read_text())
+
+
 def test_a_policy_beats_the_uncontrolled_system_alike_in_both_forms(mpi, solver, once):
-    run = once("ks-run", lambda folder: train(mpi, folder, solver("command")))
-    controlled, uncontrolled = (mean_return(mpi, run, solver("command", strength)) for strength in "10")
+    run, controlled, uncontrolled = first_run(mpi, solver, once)
     assert -135 < uncontrolled < -105 and controlled > 0.75 * uncontrolled
     assert mean_return(mpi, run, solver("mpi")) == pytest.approx(controlled)
 
 
-def test_the_defaults_beat_it_in_the_mean_of_three_seeds(mpi, solver, once):
-    def learn(folder):
-        for seed in "123":
-            train(mpi, folder / seed, ("--seed", seed, *solver("command")))
-        totals = [sum(mean_return(mpi, folder / seed, solver("command", jets)) for seed in "123") for jets in "10"]
-        (folder / "totals.json").write_text(json.dumps(totals))
-
-    controlled, uncontrolled = json.loads((once("ks-seeds", learn) / "totals.json").read_text())
-    assert controlled > 0.75 * uncontrolled
+def test_the_defaults_beat_it_in_the_mean_of_three_seeds(one_mpi, once, tmp_path):
+    solver = launcher(one_mpi, once)
+    _, controlled, uncontrolled = first_run(one_mpi, solver, once)
+    for seed in "23":
+        train(one_mpi, tmp_path / seed, ("--seed", seed, *solver("command")))
+        controlled += mean_return(one_mpi, tmp_path / seed, solver("command"))
+    # Without the jets, the policy makes no difference to an evaluation's episodes.
+    assert controlled / 3 > 0.75 * uncontrolled
 
 
 @pytest.mark.level

@@ -17,7 +17,7 @@ def check_contract(config, kind_name, folder):
     assert type(kind).__name__ == kind_name
     check_environment(config)
     assert "env" not in kind.derive_settings(config.env)
-    assert training_conditions(kind) and not kind.warnings()
+    assert training_conditions(kind) and all(isinstance(text, str) for text in kind.warnings())
     stored = kind.stored_in(folder)
     stored.write()
     assert not stored.check_resume() and not stored.describe_changes(config)

@@ -159,7 +159,7 @@ class RankPool:
 
 
 class SolverRanks:
-    """A `SolverChannel` to the ranks of one instance. MPI cannot start them again: a restart reuses them, if they answer."""
+    """A `SolverChannel` to the ranks of one instance. MPI cannot start them again, so a restart reuses them."""
 
     def __init__(self, pool: RankPool, ranks: list[int], first: int, tag: int) -> None:
         self._pool, self.ranks, self._first, self.tag = pool, ranks, first, tag
