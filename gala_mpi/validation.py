@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import re
+import sys
 import tomllib
 import typing
 from collections.abc import Callable
@@ -127,6 +128,9 @@ def _reword(message: str, value: object, kind: Any) -> str:
     if match := re.fullmatch(r"Expected `([^`]*)`(.*?)(?:, got .*)?", message):
         types = " or ".join(TYPE_NAMES.get(name, name) for name in match[1].split(" | ") if name != "null")
         if bound := re.fullmatch(r" ([<>]=?) (\S+?)(?:\.0)?", match[2]):
+            # Such a bound only serves to refuse NaN and infinity.
+            if bound[2].lstrip("-") == repr(sys.float_info.max):
+                return f"must be a finite number{instead}"
             return f"must be {types} {BOUNDS[bound[1]]} {bound[2]}{instead}"
         return f"must be {types}{match[2]}{instead}"
     return f"is invalid: {excerpt(message, 300)}"

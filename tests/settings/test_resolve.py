@@ -16,7 +16,7 @@ from gala_mpi.cli import arguments, dry_run
 from gala_mpi.cli.train_options import help_text
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.eval.options import EvalOptions
-from gala_mpi.runs.outcome import checkpointed_steps
+from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import files, schema
 from gala_mpi.settings.files import LEFT_OUT, as_toml
@@ -307,7 +307,7 @@ def test_a_dry_run_only_warns_of_a_folder_that_this_node_cannot_write(writable, 
 
 def test_a_dry_run_of_a_resume_counts_the_steps_that_are_done():
     unpack_run()
-    done = checkpointed_steps(Path("run"))
+    done = counted_steps(Path("run"))
     for budget, spent in ((done // 2, True), (done, True), (done + 1, False)):
         printed = dry_run.report(f"--resume run --total-steps {budget} --dry-run".split())
         assert (f"{done:,} steps (budget: {budget:,})" if done > budget else f"{done:,} of {budget:,}") in printed

@@ -147,12 +147,12 @@ class OpenChoice:
         environment = self._first.environment
         kind = kind_of(environment)
         # Other ranks would have to take part in such a simulator.
-        if kind.calls_mpi or environment.ranks_per_simulator > 1 or (self._dry and not kind.starts_anywhere):
+        if kind.traits.calls_mpi or environment.ranks_per_simulator > 1 or (self._dry and kind.traits.is_costly):
             return None
         # The user's modules and constructors must draw what they draw without a trial, and in an evaluation.
         seed_at_start(self._first.run.seed, 0)
         check_environment(environment)
-        environment = replace(environment, **kind.limit_settings())
+        environment = replace(environment, **kind.derive_settings(kind.config.env))
         timeout_s = environment.simulator_timeout_s
         message = f"--algorithm auto: a step of the trial takes longer than {timeout_s:g} s (--simulator-timeout-s)"
         step_limit = watchdog.limit(timeout_s, message, renewed=True) if watchdog else nullcontext()

@@ -29,7 +29,7 @@ ACTION_DEVIATION = 0.25
 
 def make_probe(config: EnvironmentConfig) -> Simulators:
     """Make one simulator in a temporary folder, in a worker if training has any. Raises ConfigError."""
-    recording = kind_of(config).recording_keywords
+    recording = kind_of(config).traits.recording_keywords
     env_kwargs = tuple(text for text in config.env_kwargs if keyword(text, Instance())[0] not in recording)
     single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1), env_kwargs=env_kwargs)
     # A simulator for evaluation gives no warnings. Those of training will.
@@ -46,7 +46,7 @@ def run_probe(config: EnvironmentConfig, simulators: Simulators) -> Behaviour:
     view = policy_view(config, simulators)
     shape = MOST_STEPS, view.count, view.actions.count
     actions = np.random.default_rng(0).normal(0, ACTION_DEVIATION, shape).clip(-1, 1).astype(np.float32)
-    longest = kind_of(config).longest_episode()
+    longest = kind_of(config).describe().longest_episode
     terminations: list[int] = []
     ends_s: list[float] = []
     with _in_one_line(config.env):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gala_mpi.control.controllers import find_controller
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import check_environment
 from gala_mpi.envs.seeding import seed_at_start
@@ -55,14 +56,14 @@ def read_settings(
     config = resolution.settings.config
     # The checks import the user's modules.
     seed_at_start(config.run.seed, 0)
-    if canonical := kind_of(config.environment).canonical_settings(resumed.environment.env if resumed else None):
+    if canonical := kind_of(config.environment).derive_settings(resumed.environment.env if resumed else None):
         resolution = read_sources({**flags, **canonical}, base)
         resolution.settings.assign(canonical, f"derived from {config.environment.env}")
     settings = resolution.settings
     ranks = learning_ranks(settings, size)
-    derive(settings, ranks, len(kind_of(settings.config.environment).training_conditions()))
+    derive(settings, ranks, len(training_conditions(kind_of(settings.config.environment))))
 
-    check_limits(settings.config, resumed, kind_of(settings.config.environment).most_simulators)
+    check_limits(settings.config, resumed, kind_of(settings.config.environment).traits.most_simulators)
     config = check(settings.config, size, dry=dry)
     settings.values = flat_values(config)
     if config.environment.env_command:
@@ -84,7 +85,7 @@ def _check_resume(config: TrainConfig, resumed: TrainConfig | None, folder: Path
     if resumed is None:
         return [f"{folder} holds no configuration: all settings are those given here, or the preset's"]
     config.environment.require_wrappers(resumed.environment.wrapper)
-    return [*check_changes(resumed, config, folder), *kind_of(config.environment).check_resume(folder)]
+    return [*check_changes(resumed, config, folder), *kind_of(config.environment).stored_in(folder).check_resume()]
 
 
 def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
@@ -95,11 +96,11 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     name = config.exchange.topology
     per_simulator = config.environment.ranks_per_simulator
     kind = kind_of(config.environment)
-    kind.check_ranks()
+    check_environment(config.environment, dry=dry)
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
     make_topology(name, size // per_simulator)
-    if evaluates_on_own(config, size // per_simulator) and kind.holds_out:
+    if evaluates_on_own(config, size // per_simulator) and kind.describe().holds_out:
         log.warning("--eval-simulators own uses the starts of training; only gala-mpi eval uses the held-out ones")
     if name not in TOPOLOGIES:
         config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
@@ -113,10 +114,10 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
     config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
     _check_storable(config)
     _refuse_lost_statistics(config)
-    check_environment(config.environment, dry=dry)
     for condition in kind.conditions():
         kind.check_condition(condition)
-    kind.warn_of_settings()
+    for warning in kind.warnings():
+        log.warning("%s", warning)
     if config.environment.base_controller:
         find_controller("base_controller", config.environment.base_controller)
     if config.record.tensorboard and find_spec("tensorboard") is None:

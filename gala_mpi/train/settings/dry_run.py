@@ -48,7 +48,7 @@ def describe_job(flags: Mapping[str, Any], size: int) -> str:
     ranks = size // config.environment.ranks_per_simulator
     resolution.notes += _check_folders(config)
     done = counted_steps(config.run.resume) if config.run.resume else 0
-    can_start = kind_of(config.environment).starts_anywhere and ranks == size
+    can_start = not kind_of(config.environment).traits.is_costly and ranks == size
     try:
         agents = _read_spaces(resolution, ranks, done) if can_start else 1
     except (UsageError, SimulatorError) as error:

@@ -15,7 +15,7 @@ def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:
     reason = _why_not_on_own(config, ranks)
     if run.eval_simulators == "auto":
         kind = kind_of(config.environment)
-        return reason is None and config.environment.is_task_file and not kind.holds_out
+        return reason is None and config.environment.is_task_file and not kind.describe().holds_out
     if reason:
         raise ConfigError.because("eval_simulators", f"{reason}, or --eval-simulators new")
     return True

@@ -45,7 +45,7 @@ def _unused_settings(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[st
         starts_warmup = learner.learning_rate_warmup and not learner.warmup_from_zero
         yield ("learning_rate",), f"{limit}, once its warm-up is over" if starts_warmup else limit
     for kind in other_kinds(config.environment):
-        yield kind.settings, f"{config.environment.env} is not {kind.title}"
+        yield kind.own_settings, f"{config.environment.env} is not {kind.title}"
     if config.run.eval_every is None:
         yield ("eval_episodes", "eval_greedy", "eval_simulators"), "--eval-every is not given"
     if config.environment.base_controller is None:
