@@ -59,7 +59,7 @@ FORMATS = {
     ".onnx": Format("program:make_onnx"),
     ".pt2": Format("program:make_pt2"),
     ".c": Format("c_source:make_c_files", companions=(".h", "_module.f90")),
-    ".fmu": Format("fmu:make_fmu", is_sampled=True),
+    ".fmu": Format("fmi:make_fmu", is_sampled=True),
     ".mo": Format("modelica:make_block", is_sampled=True),
 }
 

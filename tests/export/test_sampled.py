@@ -21,7 +21,7 @@ import gala_mpi
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.export.command import write_export
 from gala_mpi.export.destination import Export
-from gala_mpi.export.fmu import HEADERS
+from gala_mpi.export.fmi import HEADERS
 from gala_mpi.settings import TrainConfig, schema
 from gala_mpi.signals import printable
 
