@@ -31,7 +31,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -183,7 +183,15 @@ class Rank:
         policy = make_policy(config, self.simulators.observations, self.simulators.actions, generator)
         model, whole = Model(policy, None, torch.device("cpu")), TrainConfig(learner=LearnerConfig(rollout_steps=2))
         self.flat, self.moments, self.stopwatch = model.flat, NONE, Stopwatch()
-        context = Context(whole, 1, model, self.simulators, NONE, lambda: 1e-3, stopwatch=self.stopwatch)
+        context = Context(
+            config=whole,
+            ranks=1,
+            model=model,
+            simulators=self.simulators,
+            statistics=NONE,
+            rate=lambda: 1e-3,
+            stopwatch=self.stopwatch,
+        )
         self.algorithm = algorithm_class("a2c")(context)
         self.algorithm.start(1, generator, torch.float32)
         self.collector = self.algorithm.collector
@@ -208,7 +216,17 @@ def a_rank() -> tuple[Rank, Checkpointer, dict[str, np.ndarray]]:
     rank = Rank()
     folder: Any = SimpleNamespace(best_return=lambda *_: 0.0)
     identity = Identity(FACTS.run_id, 1, 0, 2, {})
-    checkpointer = Checkpointer(folder, cast("Any", rank), identity, 300.0)
+    checkpointer = Checkpointer(
+        folder,
+        identity,
+        flat=rank.flat,
+        moments=rank.moments,
+        algorithm=rank.algorithm,
+        exchange=rank.exchange,
+        run_table=rank.run_table,
+        stopwatch=rank.stopwatch,
+        every_s=300.0,
+    )
     return rank, checkpointer, {name: np.array(values) for name, values in checkpointer._tensors().items()}
 
 

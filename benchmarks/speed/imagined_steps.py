@@ -30,10 +30,10 @@ from harness.host import machine
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Fused
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelKernels
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
-from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
+from gala_mpi.learning.algorithms.model_based.world import CostCurves, Dynamics, RewardModel
 
 # Sensors, actuators, and the width of the plant's network.
 SIZES = ((3, 1, 64), (12, 1, 64), (10, 8, 64), (24, 12, 64), (12, 1, 128))
@@ -43,7 +43,7 @@ HIDDEN = 64, 64
 HORIZON = 40
 GAMMA = 0.99
 CALLS_PER_TURN = 5
-Problem = tuple[Plant, Reward, Actor, Objective, Starts]
+Problem = tuple[Dynamics, RewardModel, Actor, Objective, Starts]
 
 
 def random_problem(sensors: int, actuators: int, width: int) -> Problem:
@@ -59,10 +59,10 @@ def random_problem(sensors: int, actuators: int, width: int) -> Problem:
 
     ones = torch.ones(sensors)
     plant_network = Network.smooth([inputs, width, width, sensors], generator)
-    plant = Plant(layout, plant_network, small(sensors, inputs), small(sensors), ones, 0.1 * ones)
-    curves = Curves(small(terms), small(terms), small(terms), small(terms), -3.0)
+    plant = Dynamics(layout, plant_network, small(sensors, inputs), small(sensors), ones, 0.1 * ones)
+    curves = CostCurves(small(terms), small(terms), small(terms), small(terms), -3.0)
     reward_network = Network.smooth([features, *HIDDEN, 1], generator)
-    reward = Reward(reward_network, small(terms, features), curves, curves, 1.0, 10.0, -1.0, terminates=True)
+    reward = RewardModel(reward_network, small(terms, features), curves, curves, 1.0, 10.0, -1.0, terminates=True)
     layers = nn.Sequential(*perceptron([layout.size, *HIDDEN, 2 * actuators], nn.Tanh, generator))
     flat = FlatParameters(layers)
     actor = Actor(Network(layers, flat.data, flat.grad), torch.ones(layout.size), small(layout.size), 10.0)
@@ -123,7 +123,7 @@ def compare(jax: Any, size: tuple[int, int, int], pairs: int) -> dict[str, Any]:
     """The imagined steps per processor second of both sides, and the kernel's lead."""
     problem = random_problem(*size)
     theirs = compiled(jax, problem)
-    kernel = Fused()
+    kernel = ModelKernels()
     pairs_s = [(processor_s(lambda: kernel.of_policy(*problem)), processor_s(theirs)) for _ in range(pairs)]
     ratios = [jax_s / kernel_s for kernel_s, jax_s in pairs_s]
     kernel_rate, jax_rate = ROWS * HORIZON / np.median(pairs_s, axis=0)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from conftest import ROOT
 
-from gala_mpi.learning.algorithms.ppo.heuristics import HEURISTICS, Heuristics
+from gala_mpi.learning.algorithms.ppo.heuristics import HEURISTICS, PPOHeuristics
 from gala_mpi.settings import TrainConfig, settings
 
 with pytest.MonkeyPatch.context() as patch:
@@ -50,12 +50,12 @@ def test_only_without_an_algorithm_is_refused(monkeypatch, capsys):
 
 
 def test_a_constant_is_overridden_only_within_the_block():
-    name = f"{Heuristics.__module__}:HEURISTICS.first_horizon"
+    name = f"{PPOHeuristics.__module__}:HEURISTICS.first_horizon"
     with overridden({name: 3}):
         assert HEURISTICS.first_horizon == 3
     with pytest.raises(AttributeError), overridden({name: 3, f"{name}_misspelt": 1}):
         pass
-    assert Heuristics() == HEURISTICS
+    assert PPOHeuristics() == HEURISTICS
 
 
 def test_the_queue_shares_the_default_and_skips_results_of_the_same_preset():

@@ -9,7 +9,7 @@ from gymnasium import spaces
 from learners import make_algorithm
 from toy_rank import Random, toy_rank
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.a2c import losses as a2c_losses
 from gala_mpi.learning.algorithms.ppo import losses as ppo_losses
@@ -59,7 +59,7 @@ def terms_of(learner):
     module, total = TERMS[learner]
     functions = [one for one in vars(module).values() if type(one) is type(terms_of)]
     names = [one.__name__ for one in functions if one.__module__ == module.__name__]
-    return [(learner, name) for name in names if name != total]
+    return [(learner, name) for name in names if name in getattr(module, total).__code__.co_names]
 
 
 def steepen(monkeypatch, module, name):
@@ -81,7 +81,7 @@ def test_an_edit_to_any_term_is_noticed(learner, term, monkeypatch):
 
 
 def first_gradient(config):
-    simulators = Simulators(gymnasium.vector.SyncVectorEnv([lambda: Random(spaces.Box(-1, 1, (3,)), CONTINUOUS)]))
+    simulators = RankSimulators(gymnasium.vector.SyncVectorEnv([lambda: Random(spaces.Box(-1, 1, (3,)), CONTINUOUS)]))
     algorithm, model = make_algorithm(TrainConfig(learner=config), simulators)
     algorithm.advance(0.0, measure=False)
     return algorithm.engine, model.flat.grad

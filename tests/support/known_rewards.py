@@ -4,7 +4,7 @@ import numpy as np
 import torch
 from model_based_learners import started, train
 
-from gala_mpi.learning.algorithms.model_based.world import features_of
+from gala_mpi.learning.algorithms.model_based.world import step_features
 
 TASK = {
     "period": "0.5",
@@ -31,7 +31,7 @@ def fit_after(steps, given):
     fit = algorithm.learner._current_fit()
     real = fit.experience
     with torch.no_grad():
-        rewards, _ = fit.reward.with_flexibility(0).of(features_of(real.windows, real.actions, real.changes))
+        rewards, _ = fit.reward.with_flexibility(0).of(step_features(real.windows, real.actions, real.changes))
     unit = real.units.reward
     return fit, algorithm.learner.replay.newest(steps)[0], unit * rewards, unit * fit.reward.extra(rewards)
 

@@ -11,8 +11,9 @@ from policies import mlp
 from scripted import vector
 from scripted_episodes import LIVES, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.environments import RankSimulators, Step
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.rows import LearningRules
 from gala_mpi.learning.algorithms.a2c.learner import A2C
 from gala_mpi.learning.algorithms.base import Context, Loop, Peers, algorithm_class
 from gala_mpi.learning.algorithms.descent import Descent
@@ -157,4 +158,4 @@ class Remembering:
 def every_edge(groups=1, mode=AutoresetMode.NEXT_STEP):
     """Make simulators with lost lives, FIRE, terminations, truncations and, by default, steps that only reset."""
     envs = [vector(mode, LIVES, TERMINATES, TRUNCATES) for _ in range(groups)]
-    return Simulators(*envs, clip_rewards=True, episodic_life=True, fire_after_life=True)
+    return RankSimulators(*envs, rules=LearningRules(clip_rewards=True, episodic_life=True, fire_after_life=True))

@@ -7,11 +7,11 @@ from torch import nn
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd, Fused
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelAutograd, ModelKernels
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
-from gala_mpi.learning.algorithms.model_based.world import Curves, Plant, Reward
+from gala_mpi.learning.algorithms.model_based.world import CostCurves, Dynamics, RewardModel
 
 LAYOUTS = st.builds(HistoryLayout, st.integers(1, 13), st.integers(1, 5), st.integers(0, 3), st.integers(0, 3))
 SEEDS = st.integers(0, 2**32)
@@ -41,17 +41,17 @@ class Random:
         weight = 0.2 * self.normal(self.sensors, self.inputs)
         bias, gains, ratios = self.normal(3, self.sensors)
         bias[1:2] = 30
-        return Plant(self.layout, network, weight, bias, flexibility * gains, 0.02 * ratios.abs())
+        return Dynamics(self.layout, network, weight, bias, flexibility * gains, 0.02 * ratios.abs())
 
     def curves(self, terms):
-        return Curves(*0.3 * self.normal(4, terms), 0.3)
+        return CostCurves(*0.3 * self.normal(4, terms), 0.3)
 
     def reward(self, gain, terminates):
         features = self.inputs + self.sensors
         terms = self.sensors + 3
         mixing = 0.05 * self.normal(terms, features)
         curves = self.curves(terms), self.curves(terms)
-        return Reward(self.network(features, 1), mixing, *curves, gain, 2.0, -2.0, terminates)
+        return RewardModel(self.network(features, 1), mixing, *curves, gain, 2.0, -2.0, terminates)
 
     def actor(self, activation):
         network = self.network(self.layout.size, 2 * self.layout.action_size, activation)
@@ -80,11 +80,11 @@ class Random:
         )
 
 
-def assert_agree(method, network, *arguments):
+def assert_agree(method, network, *arguments, **keywords):
     found = []
-    for engine in (Autograd(), Fused()):
+    for engine in (ModelAutograd(), ModelKernels()):
         network.grad.fill_(torch.nan)
-        found.append((getattr(engine, method)(*arguments), network.grad.clone()))
+        found.append((getattr(engine, method)(*arguments, **keywords), network.grad.clone()))
     (expected_loss, expected), (loss, gradient) = found
     assert loss == pytest.approx(expected_loss, rel=1e-4, abs=1e-5)
     assert (gradient - expected).norm() <= 1e-4 * expected.norm()

@@ -13,7 +13,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
-from gala_mpi.learning.algorithms.model_based.gradients import Fused
+from gala_mpi.learning.algorithms.model_based.gradients import ModelKernels
 from gala_mpi.train.settings.resolve import resolve
 
 LAYOUT = HistoryLayout(2, 1, 0, 0)
@@ -75,7 +75,7 @@ def fitted(rows, steps=0):
     fit = Fit(experience_of(rows), Networks(LAYOUT, torch.Generator().manual_seed(0)))
     generator = np.random.default_rng(0)
     for _ in range(steps):
-        fit.train(Fused(), generator, 0.003)
+        fit.train(ModelKernels(), generator, 0.003)
     return fit
 
 

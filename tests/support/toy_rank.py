@@ -11,7 +11,7 @@ import torch
 from gymnasium import spaces
 from learners import make_learner, on_gradient, update
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.settings import PolicyConfig
 
@@ -36,7 +36,7 @@ def toy_rank(config, network=None, shown=None, actions=None, *, count=2, groups=
     def make():
         return Random(shown or spaces.Box(-1, 1, (3,)), actions or spaces.Box(-1, 1, (2,)))
 
-    simulators = Simulators(*(gymnasium.vector.SyncVectorEnv([make] * count) for _ in range(groups)))
+    simulators = RankSimulators(*(gymnasium.vector.SyncVectorEnv([make] * count) for _ in range(groups)))
     generator, gradients = torch.Generator().manual_seed(1), []
     policy = make_policy(network or PolicyConfig(hidden=(8,)), simulators.observations, simulators.actions, generator)
     learner = make_learner(simulators, policy, config, config.learning_rate, generator=generator, fused=fused, mix=mix)

@@ -11,7 +11,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
-from choices import LEARNERS, named
+from choices import named
 from conftest import SUPPORT, Mpi
 from device_jobs import survivors_go_on
 from learners import make_learner
@@ -22,6 +22,8 @@ from resumed_runs import CARTPOLE, assert_goes_on_to_the_bit, assert_same_parame
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
+from gala_mpi.learning.algorithms.descent import Descent
+from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
@@ -120,34 +122,34 @@ def test_a_rank_uses_the_device_that_is_its_own(mpi: Mpi, tmp_path: Path) -> Non
         assert (rows["update_norm"] > 0).all() and len(set(rows["entropy"])) > len(rows) // 2
 
 
-@pytest.mark.parametrize("choice", LEARNERS, ids=named)
+@pytest.mark.parametrize("choice", [LearnerConfig(optimiser=name) for name in OPTIMISERS], ids=named)
 def test_updates_on_a_gpu_are_those_on_the_cpu(choice: LearnerConfig) -> None:
     """Of the same rollouts: what a GPU draws is another stream."""
     simulators = make_simulators(EnvironmentConfig(simulators=4), threads=1)
-    own = policy("cuda")
-    flat, twin = FlatParameters(own), FlatParameters(policy("cpu"))
-    learner, expected = make_learner(flat, choice, 7e-4, graphs=True), make_learner(twin, choice, 7e-4)
-    collector = Collector(simulators, own, 5, 1, torch.Generator("cuda").manual_seed(1))
+    generator = torch.Generator("cuda").manual_seed(1)
+    learner = make_learner(simulators, policy("cuda"), choice, 7e-4, generator=generator)
+    flat = learner.flat
+    twin = FlatParameters(policy("cpu"))
+    expected = OPTIMISERS[choice.optimiser](twin.data, twin.grad, choice)
     for _ in range(3):
         # Each begins where the one on the GPU is.
         twin.data.copy_(flat.data)
         for name, values in learner.optimiser.state.items():
-            expected.optimiser.state[name].copy_(values)
-        rollout = collector.collect()
+            expected.state[name].copy_(values)
+        rollout = learner.collector.collect()
         # The gradient as it comes without a graph, of the same rollout.
         flat.grad.zero_()
         actor_critic_loss(dataclasses.replace(rollout), choice)[0].backward()
         plain = flat.grad.cpu()
-        losses = learner.update(rollout, 0.0, measure=True)
+        losses = learner.learn(rollout, 0.0, measure=True)
         torch.testing.assert_close(flat.grad.cpu(), plain, rtol=1e-3, atol=1e-6)
         torch.testing.assert_close(float(losses.grad_norm), float(flat.grad.norm()), rtol=1e-3, atol=0)
         twin.grad.copy_(flat.grad)
-        expected._step(7e-4, measure=False)
-        expected.updates += 1
+        Descent(expected, choice.max_grad_norm).step(7e-4)
         torch.testing.assert_close(flat.data.cpu(), twin.data, rtol=1e-4, atol=1e-6)
         for name, values in learner.optimiser.state.items():
-            close = 1e-6 * float(expected.optimiser.state[name].abs().max())
-            torch.testing.assert_close(values.cpu(), expected.optimiser.state[name], rtol=1e-3, atol=close)
+            close = 1e-6 * float(expected.state[name].abs().max())
+            torch.testing.assert_close(values.cpu(), expected.state[name], rtol=1e-3, atol=close)
         unknown = {name for name, value in vars(losses).items() if not np.isfinite(float(value))}
         assert unknown == {"policy_divergence", "clip_fraction"}  # PPO's
 

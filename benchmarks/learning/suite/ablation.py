@@ -11,7 +11,7 @@ from importlib import import_module
 from statistics import mean, median, variance
 from typing import Any
 
-from gala_mpi.evaluation.estimates import student_quantile
+from gala_mpi.runs.trend import student_quantile
 from suite import ablations
 from suite.results import Run
 

@@ -86,10 +86,6 @@ class Loop:
         return 0.0
 
 
-class Controls(Peers, Loop):
-    """Both interfaces in one object."""
-
-
 @dataclass(frozen=True)
 class Context:
     """All that an algorithm gets from its run."""
@@ -104,14 +100,10 @@ class Context:
     rate: Callable[[], float]
     """Gives the learning rate for the ranks that take part, before warm-up and decay."""
     peers: Peers = field(default_factory=Peers)
+    loop: Loop = field(default_factory=Loop)
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
     unattended: Simulators | None = None
     """The raw simulators, whose steps leave the loop's lock alone, so that they can run in the background."""
-    loop: Loop = field(default_factory=Loop)
-
-    def __post_init__(self) -> None:
-        if isinstance(self.peers, Controls):
-            object.__setattr__(self, "loop", self.peers)
 
 
 class Update(NamedTuple):

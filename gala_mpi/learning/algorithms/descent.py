@@ -1,4 +1,4 @@
-"""An optimiser's step on the clipped gradient: by kernels on a CPU, and as a CUDA graph on a GPU. Local."""
+"""An optimiser's step on the clipped gradient: by kernels on a CPU, and as a CUDA graph on a GPU."""
 
 from __future__ import annotations
 
@@ -9,19 +9,23 @@ from functools import cached_property
 import torch
 
 from gala_mpi import _learning
+from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.optimisers import Optimiser
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
-from gala_mpi.learning.rollout.engine import Array, Scalar, Terms
+from gala_mpi.learning.rollout.engine import Scalar, Terms
 
 
 def norms(grad_norm: Scalar, data: torch.Tensor, before: torch.Tensor | None) -> Terms:
-    """The metrics of a step; the norm of the change if the parameters `before` it were kept."""
-    found = {"grad_norm": grad_norm}
-    return found if before is None else found | {"update_norm": torch.linalg.vector_norm(data - before)}
+    """Return the metrics of a step. They include the norm of the change if the parameters `before` it are given."""
+    metrics = {"grad_norm": grad_norm}
+    return metrics if before is None else metrics | {"update_norm": torch.linalg.vector_norm(data - before)}
 
 
 class Descent:
-    """Scales a gradient down to `max_norm` if it is longer. `graphs`: by default, wherever the device is no CPU."""
+    """Steps an optimiser, and first scales a gradient down to `max_norm` if it is longer.
+
+    With `graphs` the step is a CUDA graph. That is the default wherever the device is no CPU.
+    """
 
     def __init__(self, optimiser: Optimiser, max_norm: float, graphs: bool | None = None) -> None:
         self._optimiser = optimiser
@@ -29,7 +33,7 @@ class Descent:
         self.graphs = not optimiser.data.is_cpu if graphs is None else graphs
 
     def step(self, learning_rate: float, measure: bool = False) -> Terms:
-        """Take a step, and give its `norms`. A graph always measures, and overwrites its results the next time."""
+        """Take a step, and return its `norms`. A graph always measures, and overwrites its results the next time."""
         if self.graphs:
             self._rate.fill_(learning_rate)
             return self._graph.replay()

@@ -11,9 +11,10 @@ import torch
 
 @contextlib.contextmanager
 def perturbed(data: torch.Tensor, norm: float, stream: Sequence[int]) -> Iterator[torch.Tensor | None]:
-    """Move the parameters (n,) by `norm` in a random direction, and back afterwards; `stream` fixes the direction.
+    """Move the parameters (n,) by `norm` in a random direction, yield that noise, and move them back afterwards.
 
-    What is added to them meanwhile stays, up to rounding. A norm of 0 does nothing. Gives the noise. Local.
+    `stream` seeds the direction. What is added to the parameters meanwhile stays, up to rounding. A norm of 0 does
+    nothing.
     """
     if not norm:
         yield None

@@ -14,7 +14,7 @@ from typing import ClassVar, TypeVar
 import torch
 
 from gala_mpi import _learning
-from gala_mpi.learning.rollout.engine import Array
+from gala_mpi.envs.spaces import Array
 from gala_mpi.settings import LearnerConfig
 
 Number = TypeVar("Number", float, torch.Tensor)
@@ -27,10 +27,10 @@ ROUNDED_AWAY = 2.0**-25
 
 
 class Optimiser(ABC):
-    """Changes the parameters `data` by their gradient `grad`, which stays as it is: float32 tensors (n,)."""
+    """Changes the parameters `data` by their gradient `grad`, which stays as it is. Both are float32 tensors (n,)."""
 
     beginning: ClassVar[Mapping[str, float]]
-    """The state by name, and the value that all of it has before the first step."""
+    """The name of each state, and the value that all of it has before the first step."""
 
     def __init__(self, data: torch.Tensor, grad: torch.Tensor, config: LearnerConfig) -> None:
         self.data = data
@@ -51,7 +51,7 @@ class Optimiser(ABC):
 
     @cached_property
     def _arrays(self) -> list[tuple[list[Array], float]]:
-        """Parameters, gradient and state of each range, and its factor. Making them takes as long as a small step."""
+        """The parameters, gradient and state of each range, and its factor. Making them costs a small step."""
         tensors = self.data, self.grad, *self.state.values()
         return [([tensor.numpy()[part] for tensor in tensors], factor) for part, factor in self._groups]
 
@@ -60,13 +60,13 @@ class Optimiser(ABC):
         return self.steps.view(1).numpy().data
 
     def reset(self) -> None:
-        """Begin anew, as after parameters that were not finite."""
+        """Reset the state, as after parameters that were not finite."""
         for name, value in self.beginning.items():
             self.state[name].fill_(value)
         self.steps.zero_()
 
     def step(self, scale: float, learning_rate: float) -> None:
-        """One step on `scale` times the gradient, on a CPU."""
+        """Take one step on `scale` times the gradient, on a CPU."""
         self._steps[0] += 1
         self._step(scale, learning_rate)
         if self._steps[0] % FLUSH_EVERY == 0:
@@ -79,7 +79,7 @@ class Optimiser(ABC):
             values[abs(values) < min(TINY, (ROUNDED_AWAY * epsilon) ** 2)] = 0
 
     def step_in_graph(self, scale: torch.Tensor, learning_rate: torch.Tensor) -> None:
-        """The same for a CUDA graph, with numbers that are tensors ()."""
+        """Take one step within a CUDA graph, where both numbers are tensors ()."""
         self.steps += 1
         self._step_in_graph(self.grad * scale, learning_rate * self._factors)
 
@@ -89,11 +89,11 @@ class Optimiser(ABC):
 
     @abstractmethod
     def _step_in_graph(self, grad: torch.Tensor, learning_rate: torch.Tensor) -> None:
-        """Change them by operations on tensors. `grad` is scaled. No value may be looked at."""
+        """Change parameters and state by operations on tensors, without reading a value. `grad` is scaled."""
 
 
 class RMSprop(Optimiser):
-    """In the form of torch.optim.RMSprop: a mean square from 0 on, and epsilon outside its root.
+    """RMSprop in the form of torch.optim.RMSprop: the mean square begins at 0, and epsilon is outside its root.
 
     The first gradient that a weight gets moves it by up to 1 / sqrt(1 - alpha) learning rates, however small it is.
     """
@@ -120,7 +120,10 @@ class RMSprop(Optimiser):
 
 
 class TensorFlowRMSprop(RMSprop):
-    """In the form of TensorFlow 1: a mean square from 1 on, and epsilon inside its root. First steps are small."""
+    """RMSprop in the form of TensorFlow 1: the mean square begins at 1, and epsilon is inside its root.
+
+    So its first steps are small.
+    """
 
     beginning: ClassVar = {"mean_square": 1.0}
 
@@ -130,12 +133,12 @@ class TensorFlowRMSprop(RMSprop):
 
 
 class Adam(Optimiser):
-    """As torch.optim.Adam (Kingma and Ba 2015): running means of the gradient and its square, corrected for bias."""
+    """Adam (Kingma and Ba 2015) as torch has it: running means of the gradient and its square, corrected for bias."""
 
     beginning: ClassVar = {"mean": 0.0, "mean_square": 0.0}
 
     def _corrected(self, learning_rate: Number, steps: Number) -> tuple[Number, Number]:
-        """The learning rate and the epsilon with which means from 0 on need no correction (end of their section 2)."""
+        """Return the learning rate and the epsilon that include the bias correction (end of their section 2)."""
         root = (1 - self._config.adam_beta2**steps) ** 0.5
         return learning_rate * root / (1 - self._config.adam_beta1**steps), self._config.adam_epsilon * root
 

@@ -5,7 +5,7 @@ import math
 from gala_mpi.settings import TrainConfig
 
 REFERENCE_SIMULATORS = 16
-# Beyond so many ranks the batch grows instead of being split further, and scaling by the ranks ends.
+# Beyond this many ranks the batch grows instead of being split further, and scaling by the ranks ends.
 MOST_RANKS = 64
 # A faster critic that sees only its own rank's few trajectories becomes unstable.
 MOST_CRITIC_SCALING = 2.0
@@ -14,7 +14,7 @@ FALLING_SHARE = {"linear": 1.0, "cooldown": 0.2}
 
 
 def learning_rate(config: TrainConfig, ranks: float) -> float:
-    """The learning rate of a run in which so many ranks count. Local."""
+    """Return the learning rate of a run in which the given number of `ranks` counts."""
     learner = config.learner
     if learner.learning_rate_scaling == "none":
         return learner.learning_rate
@@ -28,18 +28,18 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
 
 
 def optimisers_per_batch(config: TrainConfig, ranks: float) -> float:
-    """The number of optimisers that share a batch."""
+    """Count the optimisers that share a batch."""
     return min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
 
 
 def critic_factor(config: TrainConfig, rate: float) -> float:
-    """The critic's learning rate over the actor's, where that has been scaled to `rate`. Local."""
+    """Return the critic's learning rate over the actor's, where the actor's has been scaled to `rate`."""
     factor = config.learner.critic_rate_factor
     return min(factor, max(factor * MOST_CRITIC_SCALING * config.learner.learning_rate / rate, 1))
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:
-    """Whether a lower base rate would give the same scaled ones. False if topology or relay decide that. Local."""
+    """Return whether a lower base rate would give the same scaled ones. False if topology or relay decide that."""
     learner = config.learner
     if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none" or config.relays(ranks):
         return False
@@ -49,12 +49,20 @@ def is_limited(config: TrainConfig, ranks: int) -> bool:
 
 
 def rate_of_share(config: TrainConfig, size: int, counted: float, share: float, group_size: int = 1) -> float:
-    """The learning rate while a `share` of `size` ranks takes part, of which at most `counted` count. Local."""
+    """Return the learning rate while only some ranks take part.
+
+    Args:
+        config: The run's settings.
+        size: The number of ranks at the start.
+        counted: The most ranks that count towards the rate.
+        share: The share of the ranks that still takes part.
+        group_size: The ranks of a relay group, which count as one.
+    """
     return learning_rate(config, min(max(share * size / group_size, 1), counted))
 
 
 def scheduled(first: float, last: float | None, progress: float) -> float:
-    """The value once `progress` in [0, 1] of the budget is spent: from `first` to `last` in a straight line.
+    """Interpolate from `first` to `last`, as `progress` in [0, 1] of the budget is spent.
 
     `last` is kept beyond the budget. If it is None, the value stays `first`.
     """
@@ -65,7 +73,7 @@ def scheduled(first: float, last: float | None, progress: float) -> float:
 
 
 def decayed(rate: float, decay: str, progress: float) -> float:
-    """What `learning_rate_decay` leaves of a rate once `progress` in [0, 1] of the budget is spent.
+    """Return what --learning-rate-decay leaves of a rate once `progress` in [0, 1] of the budget is spent.
 
     The cooldown is that of Hägele et al. (2024), arXiv:2405.18392: constant, then a straight line to zero.
     """

@@ -18,7 +18,7 @@ USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 
 def keep_freed_memory() -> None:
-    """Set it for the rest of the process, unless the C library is another or the user has tuned it. Local."""
+    """Set it for the rest of the process, unless the C library is another or the user has tuned it."""
     tuned = "glibc.malloc." in os.environ.get("GLIBC_TUNABLES", "") or any(name in os.environ for name in USER_SETTINGS)
     if tuned or platform.libc_ver()[0] != "glibc":
         return

@@ -3,7 +3,7 @@
 A pixel becomes (x - mean) / deviation, within FARTHEST of 0. The frames of a stack share the statistics. A frame that
 is all black becomes 0: the emulator fills a stack with those at the start of an episode.
 
-The statistics are columns of the `moments` that go with the parameters (see `normalisation`). All is local.
+The statistics are columns of the `moments` that go with the parameters (see `normalisation`).
 """
 
 from __future__ import annotations
@@ -30,13 +30,19 @@ LEAST_DEVIATION = 8.0
 
 
 def pixels_of(config: EnvironmentConfig, observations: Observations) -> int:
-    """The number of pixels that have statistics: those of one frame, or 0 if frames are not normalised."""
-    normalised = config.normalise_frames and "normalise_frames" in kind_of(config).settings
+    """Count the pixels that have statistics: those of one frame, or 0 if frames are not normalised."""
+    normalised = config.normalise_frames and "normalise_frames" in kind_of(config).traits.own_settings
     return math.prod(observations.shape[1:]) if normalised else 0
 
 
 class NormalisedFrames(Inputs):
-    """Those of stacks of frames, bytes (N, 4, H, W), on a device. `moments` (3, H * W) may be changed by others."""
+    """The inputs for stacks of frames, bytes (N, 4, H, W), normalised by running statistics of each pixel.
+
+    So what moves stands out from what is always there. A pixel becomes (x - mean) / deviation, within FARTHEST of 0.
+    The frames of a stack share the statistics. A frame that is all black becomes 0: the emulator fills a stack with
+    those at the start of an episode. `moments` (3, H * W) are columns of the statistics that go with the parameters, so
+    an exchange may change them.
+    """
 
     def __init__(
         self,
@@ -68,14 +74,14 @@ class NormalisedFrames(Inputs):
             own.view(-1).copy_(torch.from_numpy(values.astype(np.float32)))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
-        """Those of observations (N, 4, H, W), in float32."""
+        """Return the inputs for observations (N, 4, H, W), in float32."""
         frames = observations.float()
-        shown = frames.amax((2, 3), keepdim=True).clamp(max=1)
-        frames = ((frames - self._mean) * self._factor).clamp(-FARTHEST, FARTHEST) * shown
+        has_content = frames.amax((2, 3), keepdim=True).clamp(max=1)
+        frames = ((frames - self._mean) * self._factor).clamp(-FARTHEST, FARTHEST) * has_content
         return frames.flatten(1) if self._as_numbers else frames
 
     def write(self, observations: torch.Tensor, inputs: torch.Tensor) -> None:
-        """The same into `inputs`, in one pass where it can be."""
+        """Write the inputs for observations (N, 4, H, W) into `inputs`, in one pass where that is possible."""
         if self._as_numbers or observations.device.type != "cpu":
             inputs.copy_(self.of(observations))
         else:

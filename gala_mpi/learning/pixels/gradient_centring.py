@@ -5,10 +5,10 @@ and Adam move all of them that way at once. That shifts the unit for every obser
 
 Write a layer W x + b as W (x - m) + c, where m is the mean of its inputs and c = b + W m. The optimiser takes its step
 on W and c. The gradient of c is that of b, and the gradient of W loses that of b times m. Afterwards b = c - W m again.
-The network computes what it did, so whoever averages, plays or exports it needs to know nothing of this.
+The network computes what it did, so whoever averages, runs or exports it needs to know nothing of this.
 
 The means are columns of the `moments` that go with the parameters (see `normalisation`), with a count of 1. So
-all-reduce makes them the same on all ranks before the step, and the parameters stay the same. All is local.
+all-reduce makes them the same on all ranks before the step, and the parameters stay the same.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ def _layers(policy: Policy) -> list[nn.Conv2d | nn.Linear]:
 
 
 def _for_kernel(values: torch.Tensor) -> torch.Tensor:
-    """A view of a weight as (inputs, outputs) or (outputs, taps, inputs). The built-in networks' are contiguous so."""
+    """View a weight as (inputs, outputs) or (outputs, taps, inputs), as the built-in networks' lie in memory."""
     if values.ndim == 4:
         return values.view(*values.shape[:2], -1).transpose(1, 2)
     return values[:, None] if values.ndim == 2 and values.is_contiguous() else values.t()
 
 
-def means_of(config: LearnerConfig, policy: Policy) -> int:
-    """The number of means, one for each input or channel of each layer; 0 without centring. Raises ConfigError."""
+def count_means(config: LearnerConfig, policy: Policy) -> int:
+    """Count the means: one for each input or channel of each layer, or 0 without centring. Raises ConfigError."""
     if not config.centre_gradients:
         return 0
     if not serves(policy):
@@ -57,7 +57,7 @@ def means_of(config: LearnerConfig, policy: Policy) -> int:
 
 
 def rollout_weight(config: TrainConfig, ranks: int) -> float:
-    """The weight of a rollout in the means, for a job of so many `ranks`. It is lower with few simulators per gradient.
+    """Return the weight of a rollout in the means. It is lower with few simulators per gradient.
 
     If m leans towards the samples of a step, taking W m off the bias moves the layer's mean output up its gradient.
     """
@@ -66,7 +66,7 @@ def rollout_weight(config: TrainConfig, ranks: int) -> float:
 
 
 class Centring:
-    """Centres the steps of a policy's layers. `moments` (3, `means_of`) may be changed by others.
+    """Centres the steps of a policy's layers. `moments` (3, `count_means`) may be changed by others.
 
     `newest` is the `rollout_weight`. From the first step on, the parameters and their gradients must stay in place.
     """
@@ -82,16 +82,16 @@ class Centring:
         """Take in some inputs of each layer: (N, features) or (N, channels, H, W)."""
         sums = [inputs[layer].mean(0, dtype=torch.float32) for layer in self._layers]
         means = torch.cat([one.mean((1, 2)) if one.ndim == 3 else one for one in sums]).cpu().numpy()
-        kept = (1 - self._newest) * self._count.round()
+        old_weight = (1 - self._newest) * self._count.round()
         # Those of parameters that are not finite would outlast them.
-        np.copyto(self._means, kept * self._means + (1 - kept) * means, where=np.isfinite(means))
+        np.copyto(self._means, old_weight * self._means + (1 - old_weight) * means, where=np.isfinite(means))
         self._count[:] = 1
         self._squares[:] = 0
 
     @cached_property
     def _arrays(self) -> list[list[npt.NDArray[np.float32]]]:
         """Each layer's weight, bias and their gradients for the kernel; none on a GPU, or in other memory formats."""
-        found = []
+        arrays = []
         for layer in self._layers:
             weight = layer.weight
             bias = layer.get_parameter("bias")
@@ -99,12 +99,12 @@ class Centring:
             views = [_for_kernel(one.detach()) for one in (weight, bias, weight.grad, bias.grad)]
             if not all(view.is_cpu and view.is_contiguous() for view in views):
                 return []
-            found.append([view.numpy() for view in views])
-        return found
+            arrays.append([view.numpy() for view in views])
+        return arrays
 
     @contextlib.contextmanager
     def centred(self) -> Iterator[None]:
-        """Within it the biases are c, and the gradients are those of W and c: the place of the optimiser's step."""
+        """Turn the biases into c, and the gradients into those of W and c, for the optimiser's step within."""
         yield from self._by_kernel() if self._arrays else self._by_torch()
 
     def _by_kernel(self) -> Iterator[None]:

@@ -24,37 +24,41 @@ HOPELESS = 0.25
 
 
 def speed_of_bfloat16(policy: Policy, observations: torch.Tensor, *, several: bool) -> float:
-    """How many times as fast as float32 it computes a short rollout and its gradient on a CPU; 0 if it fails. Local.
+    """Measure how many times as fast as float32 it computes a short rollout and its gradient on a CPU.
 
-    `policy` must be one that is not needed afterwards. `observations` (N, ...) are those of all simulators; `several`
-    is as for a `Collector`. The time is that of this thread, so other programs on its core count for little.
+    The time is that of this thread, so other programs on its core count for little. The result is 0 if bfloat16 fails.
+
+    Args:
+        policy: A policy that is not needed afterwards.
+        observations: The observations (N, ...) of all simulators.
+        several: Whether the algorithm goes over a rollout several times.
     """
     FlatParameters(policy)
-    shown = _moving(observations) if has_sparse_body(policy) else [observations] * (STEPS + 1)
+    batches = _moving(observations) if has_sparse_body(policy) else [observations] * (STEPS + 1)
     try:
         ways = [make_passes(policy, STEPS, observations, one, several=several) for one in FORMATS]
-        return _ratio(ways, shown)
+        return _ratio(ways, batches)
     except RuntimeError:
         # A user's network may need what torch lacks in bfloat16. Any other error comes again with the first rollout.
         return 0.0
 
 
 def _moving(like: torch.Tensor) -> list[torch.Tensor]:
-    """Stacks of frames for each step, in which 1 pixel of 36 changes. Blank ones would cost the sparse path nothing."""
-    shown = [torch.full_like(like, 100) for _ in range(STEPS + 1)]
-    for step, stacks in enumerate(shown):
+    """Make stacks of frames in which 1 pixel of 36 changes in a step. Blank ones would cost the sparse path nothing."""
+    batches = [torch.full_like(like, 100) for _ in range(STEPS + 1)]
+    for step, stacks in enumerate(batches):
         stacks[..., : like.shape[-2] // 2 : 3, : like.shape[-1] // 2 : 3] = step
-    return shown
+    return batches
 
 
-def _ratio(ways: Sequence[Engine], shown: Sequence[torch.Tensor]) -> float:
-    """The best time of the first way over that of the second."""
+def _ratio(ways: Sequence[Engine], batches: Sequence[torch.Tensor]) -> float:
+    """Return the best time of the first engine over that of the second."""
     best_s = [float("inf")] * 2
     for trial in range(TRIALS):
         for index, passes in enumerate(ways):
             began_s = time.thread_time()
             passes.begin()
-            for step, observations in enumerate(shown):
+            for step, observations in enumerate(batches):
                 passes.forward(step, observations)
             outputs, values = passes.replay()
             (outputs.sum() + values.sum()).backward()  # type: ignore[no-untyped-call]
@@ -66,12 +70,12 @@ def _ratio(ways: Sequence[Engine], shown: Sequence[torch.Tensor]) -> float:
 
 
 def precision_for(speed: float | None) -> torch.dtype:
-    """What a rank takes, by the speed of bfloat16 there. None is a GPU, where launches and copies take most time."""
+    """Choose a rank's format by the speed of bfloat16. None is a GPU, where launches and copies take most time."""
     return torch.bfloat16 if speed is not None and speed >= LEAST_GAIN else torch.float32
 
 
 def describe_precision(speeds: Sequence[float | None]) -> str:
-    """What the ranks have chosen and why, in one line."""
+    """Say in one line what the ranks have chosen, and why."""
     fast = [precision_for(speed) for speed in speeds].count(torch.bfloat16)
     mixed = f"bfloat16 on {fast} of {len(speeds)} ranks, float32 on the others"
     chosen = {0: "float32", len(speeds): "bfloat16"}.get(fast, mixed)

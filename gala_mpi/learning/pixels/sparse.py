@@ -33,12 +33,12 @@ TILE = 8
 HIGHEST_COST = 0.75
 # Stacks from which those shares are estimated.
 SAMPLE = 8
-# After so many rollouts in a row on one path, the other's memory is freed.
+# After this many rollouts in a row on one path, the other's memory is freed.
 KEPT_FOR = 8
 
 
 def _in_memory_order(parameter: torch.Tensor | None) -> npt.NDArray[np.float32]:
-    """A view of a parameter or gradient, which is contiguous in the memory formats of the built-in networks."""
+    """View a parameter or gradient in the order in which it is contiguous in the built-in networks."""
     assert parameter is not None
     values = parameter.detach()
     return (values.permute(0, 2, 3, 1) if values.ndim == 4 else values.t()).numpy()
@@ -49,7 +49,7 @@ def _geometry(convolutions: Sequence[nn.Conv2d]) -> tuple[tuple[int, int, int], 
 
 
 def has_sparse_body(policy: Policy) -> bool:
-    """Whether a policy on a CPU is gala-cnn or nature-cnn on stacks of 4 frames."""
+    """Return whether a policy on a CPU is gala-cnn or nature-cnn on stacks of 4 frames."""
     if [type(layer) for layers in policy.chains for layer in layers] != KINDS or policy.inputs.pixel_scaling is None:
         return False
     convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
@@ -63,7 +63,7 @@ def has_sparse_body(policy: Policy) -> bool:
 
 
 def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
-    """An estimate of this path's time over torch's on one thread, from a rollout's first stacks (n, 4, H, W)."""
+    """Estimate this path's time over torch's on one thread, from a rollout's first stacks (n, 4, H, W)."""
     down, across = (side // TILE for side in stacks.shape[2:])
     stacks = stacks[:SAMPLE, :, : down * TILE, : across * TILE]
 
@@ -127,7 +127,7 @@ class SparseBody:
         return _learning.DeltaChain(*self._shape)
 
     def suits(self, observations: torch.Tensor) -> bool:
-        """Whether a rollout that begins with these observations (n, ...) should take this path."""
+        """Return whether a rollout that begins with these observations (n, ...) should take this path."""
         if observations.dtype != torch.uint8:
             return False
         cost = relative_cost(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
@@ -164,7 +164,7 @@ class SparseBody:
         self._chain.backward(self._by_features, convolutions)
 
     def active_filters(self) -> list[torch.Tensor]:
-        """For each convolution but the last, (channels,): 0 for a filter that ReLU has kept at 0, else 1."""
+        """Return (channels,) for each convolution but the last: 0 where ReLU has kept a filter at 0, else 1."""
         active = torch.empty(sum(self._channels))
         self._chain.active(active.numpy())
         return list(torch.split(active, self._channels)[1:])

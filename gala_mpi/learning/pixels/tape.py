@@ -44,6 +44,7 @@ class _Layer:
         activation: nn.Module | None,
         inputs: torch.Tensor,
         outputs: torch.Tensor | None,
+        *,
         count: int,
         next_layer: nn.Module | None,
         type_after: torch.dtype,
@@ -70,7 +71,7 @@ class _Layer:
                 own.copy_(parameter)
 
     def _product(self, inputs: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
-        """The layer without its activation; a linear one writes into `out`, if given."""
+        """Apply the layer without its activation. A linear one writes into `out`, if that is given."""
         module = self.module
         if isinstance(module, nn.Linear):
             return torch.addmm(self._bias, inputs, self._weight.t(), out=out)
@@ -93,9 +94,9 @@ class _Layer:
             outputs.copy_(given)
 
     def backward(self, grad: torch.Tensor, *, first: bool) -> torch.Tensor | None:
-        """Add to the gradients of the parameters those of the rows that `grad` has; gives that of the inputs.
+        """Add the gradients of the rows that `grad` has to those of the parameters, and return that of the inputs.
 
-        None if this layer is the `first`, whose inputs need none.
+        The `first` layer returns None, as its inputs need no gradient.
         """
         module = self.module
         rows = len(grad)
@@ -137,11 +138,11 @@ class _Layer:
 
 
 def serves(policy: Policy) -> bool:
-    """Whether a tape can serve a policy.
+    """Return whether a tape can serve a policy.
 
-    It has no core or masks. Each chain is of nn.Conv2d and nn.Linear layers with a bias, each followed by nn.ReLU,
-    nn.Tanh or nothing, and nn.Flatten between; the last is linear. None begins with nn.Flatten, as a user's may:
-    images do not lie in memory in its order.
+    It must have no core or masks. Each chain is of nn.Conv2d and nn.Linear layers with a bias, each followed by
+    nn.ReLU, nn.Tanh or nothing, and nn.Flatten between; the last is linear. None begins with nn.Flatten, as a user's
+    may: images do not lie in memory in its order.
     """
     if policy.core is not None or policy.masked:
         return False
@@ -158,9 +159,9 @@ def serves(policy: Policy) -> bool:
 class Tape(Engine):
     """The forward passes of a policy over T + 1 batches of N observations, and one backward pass over the first T.
 
-    For policies that it `serves`. The parameters must have gradients to add to, as those of `parameters.FlatParameters`
-    have, and stay where they are. All layers but the last of each chain compute in `dtype`, float32 or bfloat16. The
-    observations of a step may come in so many `groups`, one turn each.
+    The tape must `serve` the policy. The parameters must have gradients to add to, as those of `FlatParameters` have,
+    and stay where they are. All layers but the last of each chain compute in `dtype`, float32 or bfloat16. The
+    observations of a step may come in several `groups`, one turn each.
     """
 
     name = "tape"
@@ -219,7 +220,7 @@ class Tape(Engine):
 
     @torch.no_grad()
     def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (n, width) and values (n,) of the observations of turn `t`; views, without a gradient.
+        """Return views of the outputs (n, width) and values (n,) for turn `t`, without a gradient.
 
         Turns come in order. From turn 0 to the next turn 0, the parameters stay as they are.
         """
@@ -241,7 +242,7 @@ class Tape(Engine):
 
     @torch.no_grad()
     def dead_units(self) -> torch.Tensor:
-        """The share of hidden units, and of filters, that ReLU has kept at 0 in all passes; NaN without ReLU."""
+        """Return the share of hidden units and filters that ReLU has kept at 0 in all passes, or NaN without ReLU."""
         layers = [layer for network in self._networks for layer in network if isinstance(layer.activation, nn.ReLU)]
         highest = self.sparse.active_filters() if self.sparse else []
         # With channels last, as they lie in memory.
@@ -250,12 +251,12 @@ class Tape(Engine):
 
     @torch.no_grad()
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of the observations (n, ...)."""
+        """Return the values of the observations (n, ...)."""
         values: torch.Tensor = self._policy(observations)[1]
         return values
 
     def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (T, N, width) and values (T, N) as they were in the rollout."""
+        """Return the outputs (T, N, width) and the values (T, N) as they were in the rollout."""
         shaped = self._outputs[: self._steps * self._count].view(self._steps, self._count, -1)
         return shaped[..., :-1], shaped[..., -1]
 
@@ -265,10 +266,10 @@ class Tape(Engine):
         return self._outputs[self._steps * self._count :, -1]
 
     def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (T, N, width) and values (T, N) of the first T steps, from which gradients find the parameters.
+        """Return the outputs (T, N, width) and values (T, N) of the rollout, whose gradients reach the parameters.
 
-        A backward pass through them must come before the next `forward`, else it raises RuntimeError, and at the same
-        parameters.
+        A backward pass through them must come at the same parameters, and before the next `forward`. Else it raises
+        RuntimeError.
         """
         passes = self._passes
 
@@ -296,19 +297,19 @@ class Tape(Engine):
 
 
 def _layers(network: Sequence[nn.Module], inputs: torch.Tensor, outputs: torch.Tensor, count: int) -> Iterator[_Layer]:
-    """The layers of a network, from its inputs to its outputs, each working on what the one before it gives."""
-    kept = [module for module in network if not isinstance(module, nn.Flatten)]
-    places = [place for place, module in enumerate(kept) if isinstance(module, nn.Conv2d | nn.Linear)]
+    """Yield the layers of a network from its inputs to its outputs, each working on what the one before it gives."""
+    modules = [module for module in network if not isinstance(module, nn.Flatten)]
+    places = [place for place, module in enumerate(modules) if isinstance(module, nn.Conv2d | nn.Linear)]
     computes_in = inputs.dtype
     gives = outputs.dtype
-    for place, end in zip(places, [*places[1:], len(kept)], strict=True):
-        module = kept[place]
-        between = kept[place + 1 : end]
+    for place, end in zip(places, [*places[1:], len(modules)], strict=True):
+        module = modules[place]
+        between = modules[place + 1 : end]
         assert isinstance(module, nn.Conv2d | nn.Linear)
-        next_layer = kept[end] if end < len(kept) else None
+        next_layer = modules[end] if end < len(modules) else None
         activation = between[0] if between else None
         out = None if next_layer else outputs
         type_after = gives if end == places[-1] else computes_in
-        layer = _Layer(module, activation, inputs, out, count, next_layer, type_after)
+        layer = _Layer(module, activation, inputs, out, count=count, next_layer=next_layer, type_after=type_after)
         inputs = layer.outputs
         yield layer

@@ -32,14 +32,21 @@ ACTIVATIONS: dict[str, type[nn.Module]] = {"tanh": nn.Tanh, "relu": nn.ReLU}
 
 
 def draw(layer: nn.Conv2d | nn.Linear, gain: float, generator: torch.Generator) -> nn.Module:
-    """The layer with an orthogonal weight and no bias."""
+    """Give a layer an orthogonal weight and a bias of zero, and return it."""
     nn.init.orthogonal_(layer.weight, gain, generator=generator)
     nn.init.zeros_(layer.get_parameter("bias"))
     return layer
 
 
 def dense(inputs: int, widths: Sequence[int], activation: str, generator: torch.Generator) -> Iterator[nn.Module]:
-    """Layers of these widths, each with its activation."""
+    """Yield linear layers, each followed by its activation.
+
+    Args:
+        inputs: The number of inputs of the first layer.
+        widths: The number of outputs of each.
+        activation: A name in ACTIVATIONS.
+        generator: The source of the weights.
+    """
     for width in widths:
         yield draw(nn.Linear(inputs, width), math.sqrt(2), generator)
         yield ACTIVATIONS[activation]()
@@ -47,7 +54,7 @@ def dense(inputs: int, widths: Sequence[int], activation: str, generator: torch.
 
 
 def convolutions(name: str, shape: tuple[int, ...], generator: torch.Generator) -> tuple[list[nn.Module], int]:
-    """The layers of a name above for images (C, H, W), and how many features they give.
+    """Make the layers of a built-in network for images (C, H, W), and count the features that they give.
 
     Raises ValueError if the images are too small for them.
     """
@@ -96,7 +103,7 @@ class _Stage(nn.Module):
         )
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """(N, inputs, H, W) to (N, channels, H / 2, W / 2)."""
+        """Map images (N, inputs, H, W) to (N, channels, H / 2, W / 2)."""
         images = self.halve(self.widen(images))
         for block in self.blocks:
             images = images + block(images)
@@ -104,9 +111,9 @@ class _Stage(nn.Module):
 
 
 class SideBySide(nn.Module):
-    """Rows of several parts: features of each image, and all other numbers as they are. `width` is their number.
+    """Makes `width` features of rows with several parts: those of each image, and all other numbers as they are.
 
-    `name`: of convolutions; auto chooses them for each image, and mlp takes images as numbers too.
+    `name` is that of the convolutions. auto chooses them for each image, and mlp takes images as numbers too.
     """
 
     def __init__(self, parts: Sequence[Part], name: str, generator: torch.Generator) -> None:
@@ -127,15 +134,15 @@ class SideBySide(nn.Module):
             self.width += width
 
     def forward(self, rows: torch.Tensor) -> torch.Tensor:
-        """(N, F) to (N, width)."""
-        found = []
+        """Map rows (N, F) to features (N, width)."""
+        features = []
         for number, part in enumerate(self._parts):
             values = rows[:, part.start : part.start + part.size]
             image = str(number) in self.images
-            found.append(self.images[str(number)](part.frames(values)) if image else values)
-        return torch.cat(found, 1)
+            features.append(self.images[str(number)](part.frames(values)) if image else values)
+        return torch.cat(features, 1)
 
 
 def fitting(shape: tuple[int, ...]) -> str:
-    """The name of the convolutions that serve images (C, H, W) of a size."""
+    """Name the convolutions that serve images (C, H, W) of this shape."""
     return "gala-cnn" if min(shape[1:]) >= 36 else "small-cnn"

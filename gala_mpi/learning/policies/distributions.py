@@ -44,11 +44,11 @@ class Distribution(nn.Module, ABC):
 
     @abstractmethod
     def mode(self, outputs: torch.Tensor) -> torch.Tensor:
-        """The likeliest actions (..., k)."""
+        """Return the likeliest actions (..., k)."""
 
     @abstractmethod
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Log-probabilities of actions (..., k), and entropies, both (...)."""
+        """Return the log-probabilities of actions (..., k), and the entropies. Both are (...)."""
 
 
 class Categorical(Distribution):
@@ -68,21 +68,21 @@ class Categorical(Distribution):
         self.noise = self.width
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
-        """Logarithms of draws from Exp(1)."""
+        """Fill `noise` with logarithms of draws from Exp(1)."""
         # A draw of 0 would pick its action whatever the logit, even a forbidden one.
         noise.exponential_(generator=generator).log_().clamp_(min=-200.0)
 
     def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
-        """The largest of the logits, each less the logarithm of a draw from Exp(1), is distributed as their softmax."""
+        """Choose the largest logit less its noise, which is distributed as the softmax of the logits."""
         for dimension, scores in enumerate(torch.split(outputs - noise, self._choices, 1)):
             torch.argmax(scores, 1, out=out[:, dimension])
 
     def mode(self, outputs: torch.Tensor) -> torch.Tensor:
-        """The largest logits."""
+        """Return the places of the largest logits."""
         return torch.stack([logits.argmax(-1) for logits in torch.split(outputs, self._choices, -1)], -1)
 
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Sums over the action dimensions."""
+        """Return log-probabilities and entropies, each summed over the action dimensions."""
         log_probs = []
         entropies = []
         for dimension, logits in enumerate(torch.split(outputs, self._choices, -1)):
@@ -110,19 +110,19 @@ class DiagonalGaussian(Distribution):
         self.log_std = nn.Parameter(torch.full((count,), log_std))
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
-        """Standard normal numbers."""
+        """Fill `noise` with standard normal numbers."""
         noise.normal_(generator=generator)
 
     def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
-        """Means, and the noise by its scale."""
+        """Add the scaled noise to the means."""
         torch.addcmul(outputs, noise, self.log_std.exp(), out=out)
 
     def mode(self, outputs: torch.Tensor) -> torch.Tensor:
-        """The means."""
+        """Return the means."""
         return outputs
 
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Densities of actions as they were chosen: an environment may have clipped them."""
+        """Return the log-densities of actions as they were chosen, before any clip, and the entropies."""
         scaled = (actions - outputs) * torch.exp(-self.log_std)
         log_probs = -(0.5 * scaled.square() + self.log_std + HALF_LOG_2_PI).sum(-1)
         return log_probs, (self.log_std + HALF_LOG_2_PI_E).sum().expand_as(log_probs)
@@ -141,22 +141,22 @@ class SquashedGaussian(Distribution):
         self.noise = count
 
     def draw(self, noise: torch.Tensor, generator: torch.Generator) -> None:
-        """Standard normal numbers."""
+        """Fill `noise` with standard normal numbers."""
         noise.normal_(generator=generator)
 
     def _log_std(self, outputs: torch.Tensor) -> torch.Tensor:
         return self.CENTRE + self.REACH * outputs[..., self.noise :].tanh()
 
     def choose(self, outputs: torch.Tensor, noise: torch.Tensor, out: torch.Tensor) -> None:
-        """As `sample`."""
+        """Write the actions that `sample` would return into `out`."""
         torch.tanh(outputs[..., : self.noise] + noise * self._log_std(outputs).exp(), out=out)
 
     def mode(self, outputs: torch.Tensor) -> torch.Tensor:
-        """The medians."""
+        """Return the medians."""
         return outputs[..., : self.noise].tanh()
 
     def sample(self, outputs: torch.Tensor, noise: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """The actions (..., k) that the noise picks, and their log-probabilities (...); both have gradients."""
+        """Return the actions (..., k) that the noise picks, and their log-probabilities (...), with gradients."""
         log_std = self._log_std(outputs)
         drawn = outputs[..., : self.noise] + noise * log_std.exp()
         # The logarithm of the tanh's slope, in a form that stays exact where the tanh rounds to 1.
@@ -164,12 +164,12 @@ class SquashedGaussian(Distribution):
         return drawn.tanh(), -(0.5 * noise.square() + log_std + HALF_LOG_2_PI + slope).sum(-1)
 
     def evaluate(self, outputs: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """The entropy has no closed form, so the actions estimate it."""
+        """Return the log-densities of the actions, and an estimate of the entropy, which has no closed form."""
         apart = actions.clamp(-1 + 1e-6, 1 - 1e-6).atanh() - outputs[..., : self.noise]
         log_probs = self.sample(outputs, apart / self._log_std(outputs).exp())[1]
         return log_probs, -log_probs
 
 
 def distribution_for(actions: Actions, log_std: float = 0.0, floor: float = 0.0) -> Distribution:
-    """The distribution that serves an environment's actions; `log_std` is for real numbers, and `floor` for choices."""
+    """Make the distribution for an environment's actions. `log_std` is for real numbers, `floor` for choices."""
     return Categorical(actions.choices, floor) if actions.choices else DiagonalGaussian(actions.count, log_std)

@@ -1,4 +1,4 @@
-"""Tells rare, huge values from usual ones, by quantiles of a sample of all rows so far. Local.
+"""Tells rare, huge values from usual ones, by quantiles of a sample of all rows so far.
 
 This is Tukey's fence, far wider than his. The usual range of a column reaches from its 10 % to its 90 % quantile, and a
 value more than some widths of that range beyond it is an outlier. So whatever makes up a tenth of a rank's history is
@@ -13,14 +13,12 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from gala_mpi import _learning
+from gala_mpi.envs.spaces import Array
 
-Array = npt.NDArray[Any]
 Report = Callable[[list[int], float, float, float], None]
 """Gets columns with outliers; then, of the first one, the farthest value and the ends of the usual range."""
 
@@ -28,7 +26,7 @@ TAIL = 0.1
 SAMPLE_ROWS = 512
 # Of wide rows the sample has fewer, down to a quarter.
 SAMPLE_VALUES = 2**18
-# A column has a range once so many sampled values differ from its median: in the opening, and at least.
+# A column has a range once this many sampled values differ from its median: in the opening, and at least.
 EVIDENCE = 8
 LEAST_EVIDENCE = 2
 OPENING_STEPS = 512
@@ -36,14 +34,15 @@ OPENING_STEPS = 512
 REVIEW_GROWTH = 1.1
 # The mean and this many standard deviations give the usual range of a normal distribution.
 USUAL_DEVIATIONS = 1.28
-# An outlier is reported a quarter of the history later, unless it has become usual by then, or after so many steps.
+# An outlier is reported a quarter of the history later, unless it has become usual by then, or after this many steps.
 LONGEST_DELAY_STEPS = 256
 
 
 def usual_ranges(sample: Array, evidence: int) -> tuple[Array, Array]:
-    """The lower and the upper end (n,) of the usual range of each column of `sample` (N, n); equal where it has none.
+    """Return the lower and the upper end (n,) of the usual range of each column of `sample` (N, n).
 
-    Values that equal the median are left out of the quantiles. Else the events of a sparse signal would be outliers.
+    They are equal where fewer than `evidence` values differ from the median. Values that equal the median are left out
+    of the quantiles. Else the events of a sparse signal would be outliers.
     """
     ordered = np.sort(sample, axis=0)
     columns = np.arange(ordered.shape[1])
@@ -53,17 +52,24 @@ def usual_ranges(sample: Array, evidence: int) -> tuple[Array, Array]:
 
     def other(rank: Array) -> Array:
         place = np.where(rank < below, rank, rank + len(ordered) - others)
-        found: Array = ordered[np.clip(place, 0, len(ordered) - 1), columns]
-        return np.where(others >= evidence, found, median)
+        values: Array = ordered[np.clip(place, 0, len(ordered) - 1), columns]
+        return np.where(others >= evidence, values, median)
 
     trimmed = np.ceil(TAIL * others).astype(int)
     return np.minimum(other(trimmed), median), np.maximum(other(others - 1 - trimmed), median)
 
 
-class Fence:
-    """Around the usual values of so many `columns`, `reach` widths of their range below and above it.
+class OutlierBounds:
+    """Separates rare, huge values from usual ones, by quantiles of a sample of all rows so far.
 
-    While a column's outliers would dominate its variance, its fence moves in to `near` widths: a spike is mostly
+    This is Tukey's rule, with far wider bounds than his. The usual range of a column reaches from its 10 % to its 90 %
+    quantile, and a value more than `reach` widths of that range below or above it is an outlier. So whatever makes up a
+    tenth of a rank's history is usual, however large. A column without a range, such as a constant, has no outliers.
+
+    In the opening of a run the range may still shrink: all simulators start together, so their first steps are no fair
+    sample. Afterwards it only grows, as a good controller makes rare what it must still be able to see.
+
+    While a column's outliers would dominate its variance, its bounds move in to `near` widths: a spike is mostly
     followed by smaller ones as it dies away. `report` is called for such a column, once. Rows are contiguous float64.
     """
 
@@ -91,7 +97,7 @@ class Fence:
         """The ends of the usual ranges, (n,)."""
         self.lower = np.full(columns, -np.inf)
         self.upper = np.full(columns, np.inf)
-        """The fence, (n,)."""
+        """The bounds (n,), beyond which a value is an outlier."""
         self.least_width = 0.0
         """From the next review on, a narrower range counts as this wide."""
         # The sample may miss the spike with which a constant column wakes.
@@ -138,7 +144,7 @@ class Fence:
         return spoiled
 
     def outliers(self, rows: Array) -> Array | None:
-        """Which values of rows (N, n) lie beyond the fence, or None if none does. They are noted for the report."""
+        """Mark the values of rows (N, n) beyond the bounds, and note them for the report. None if there are none."""
         if _learning.all_within(rows, self.lower, self.upper):
             return None
         beyond = self._beyond(rows)
@@ -146,11 +152,11 @@ class Fence:
         return beyond
 
     def replaced(self, rows: Array) -> Array:
-        """Rows (N, n) with the nearest usual value in place of each outlier."""
+        """Return the rows (N, n) with the nearest usual value in place of each outlier."""
         return np.where(rows < self.lower, self.low, np.where(rows > self.upper, self.high, rows))
 
     def _add(self, rows: Array) -> None:
-        """Reservoir sampling with skips. Its draws depend on the row's number alone, so a seed repeats its run."""
+        """Sample rows into a reservoir, with skips. The draws depend on the row's number alone, so a seed repeats."""
         first = self._rows
         size = len(self._sample)
         self._rows += len(rows)
@@ -184,8 +190,8 @@ class Fence:
         return missed.any(0) if missed.any() else None
 
     def _beyond(self, rows: Array) -> Array:
-        found: Array = (rows < self.lower) | (rows > self.upper)
-        return found
+        beyond: Array = (rows < self.lower) | (rows > self.upper)
+        return beyond
 
     def _place(self) -> None:
         width = np.where(self.high > self.low, np.maximum(self.high - self.low, self.least_width), np.inf)

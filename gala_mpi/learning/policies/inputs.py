@@ -18,15 +18,16 @@ PixelScaling = tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], float]
 
 
 def as_buffer(images: torch.Tensor) -> npt.NDArray[Any]:
-    """Images (N, C, H, W) with channels last, as a kernel writes them: (N, H, W, C)."""
+    """View images (N, C, H, W) with channels last as a kernel writes them: (N, H, W, C)."""
     # NumPy has no bfloat16: its bits go as integers.
     return (images.view(torch.uint16) if images.dtype == torch.bfloat16 else images).permute(0, 2, 3, 1).numpy()
 
 
 class Inputs:
-    """One image as (C, H, W) in memory with channels last, scaled to about 1; all else as one row of numbers.
+    """Turns observations into what networks work on: one image as (C, H, W), and all else as one row of numbers.
 
-    `shape` is that of one of them. as_numbers: an image as a row too.
+    An image lies in memory with channels last, and is scaled to about 1. With `as_numbers` it is a row too. `shape` is
+    that of one input.
     """
 
     def __init__(self, observations: Observations, *, as_numbers: bool = False) -> None:
@@ -40,7 +41,7 @@ class Inputs:
 
     @cached_property
     def pixel_scaling(self) -> PixelScaling | None:
-        """For stacks of 4 frames on a CPU: each pixel's mean and factor (H, W), and the bound on inputs. Else None."""
+        """Each pixel's mean and factor (H, W), and the bound on inputs. None unless they are stacks of 4 frames."""
         image = self._image
         if image is None or self._as_numbers or not image.is_channels_first:
             return None
@@ -49,7 +50,7 @@ class Inputs:
         return np.zeros(self.shape[1:], np.float32), np.full(self.shape[1:], 1 / BYTES, np.float32), 1.0
 
     def make(self, rows: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Room for the inputs of so many observations, in float32 or bfloat16. It is not cleared."""
+        """Allocate the inputs of `rows` observations, in float32 or bfloat16. The memory is not cleared."""
         layout = torch.contiguous_format if self._as_numbers else torch.channels_last
         return torch.empty(rows, *self.shape, dtype=dtype, device=device, memory_format=layout)
 
@@ -57,14 +58,14 @@ class Inputs:
         """Note what each group of simulators shows as a rollout begins. These inputs do not depend on it."""
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
-        """Those of observations (N, ...), in float32."""
+        """Return the inputs for observations (N, ...), in float32."""
         if self._image is None:
             return observations.flatten(1).to(torch.float32)
         frames = self._image.frames(observations)
         return frames.flatten(1) if self._as_numbers else frames
 
     def write(self, observations: torch.Tensor, inputs: torch.Tensor) -> None:
-        """The same into `inputs`, in one pass where it can be."""
+        """Write the inputs for observations (N, ...) into `inputs`, in one pass where that is possible."""
         image = self._image
         if image is None:
             inputs.copy_(observations.flatten(1))

@@ -1,4 +1,4 @@
-"""All that a rank trains, in one flat buffer: the actor, then the networks that only training needs. Local."""
+"""All that a rank trains, in one flat buffer: the actor, then the networks that only training needs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ AUXILIARY = "auxiliary"
 
 
 class Model:
-    """Moves the networks to `device`, and their parameters into `flat`. The actor's tensors keep their names."""
+    """All that a rank trains, in one `flat` buffer on `device`: the actor, then the networks that only training needs.
+
+    The actor's tensors keep their names.
+    """
 
     def __init__(self, actor: Policy, auxiliary: nn.Module | None, device: torch.device) -> None:
         self.actor = actor.to(device)
@@ -26,7 +29,7 @@ class Model:
         self.flat = FlatParameters(whole)
 
     def part(self, module: nn.Module) -> tuple[torch.Tensor, torch.Tensor]:
-        """Parameters and gradient (n,) of one of its modules, as views for an optimiser."""
+        """Return the parameters and the gradient (n,) of one of its modules, as views for an optimiser."""
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         begin = int(trained[0].storage_offset())
         span = slice(begin, begin + sum(parameter.numel() for parameter in trained))

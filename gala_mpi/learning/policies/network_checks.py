@@ -1,4 +1,4 @@
-"""Whether a user's network is a function of one observation and its registered parameters alone. Local.
+"""Whether a user's network is a function of one observation and its registered parameters alone.
 
 Rollouts, updates, evaluation and exported files use different batches, so any other network gives each of them a
 different policy.
@@ -24,7 +24,11 @@ USES_BATCH = (
 
 
 def flaw_of(module: nn.Module, shape: tuple[int, ...]) -> str:
-    """What is wrong with a module for inputs (N, *shape) on the CPU, and the remedy; empty if nothing is found."""
+    """Say why a user's network is no function of one observation and its registered parameters alone, and the remedy.
+
+    Rollouts, updates, evaluation and exported files use different batches, so such a network would give each of them a
+    different policy. It is tried on inputs (N, *shape) on the CPU. The result is empty if nothing is found.
+    """
     if any(isinstance(part, _BatchNorm) for part in module.modules()):
         return USES_BATCH
     inputs = torch.rand(ROWS, *shape, generator=torch.Generator().manual_seed(0))
@@ -64,20 +68,20 @@ def _probe(module: nn.Module, inputs: torch.Tensor) -> str:
     return ""
 
 
-def _close(found: torch.Tensor, expected: torch.Tensor, tolerance: float = TOLERANCE) -> bool:
+def _close(actual: torch.Tensor, expected: torch.Tensor, tolerance: float = TOLERANCE) -> bool:
     largest = float(expected.detach().nan_to_num(0, 0, 0).abs().max())
-    return torch.allclose(found, expected, rtol=0, atol=tolerance * largest, equal_nan=True)
+    return torch.allclose(actual, expected, rtol=0, atol=tolerance * largest, equal_nan=True)
 
 
 def _unregistered(module: nn.Module, features: torch.Tensor) -> torch.Tensor | None:
-    """A leaf of the autograd graph of `features` that is no parameter of the module."""
+    """Find a leaf of the autograd graph of `features` that is no parameter of the module."""
     registered = {id(parameter) for parameter in module.parameters()}
     pending: list[Any] = [features.grad_fn]
-    seen: set[Any] = {None}
+    visited: set[Any] = {None}
     while pending:
-        if (node := pending.pop()) in seen:
+        if (node := pending.pop()) in visited:
             continue
-        seen.add(node)
+        visited.add(node)
         leaf: torch.Tensor | None = getattr(node, "variable", None)
         if leaf is not None and id(leaf) not in registered:
             return leaf

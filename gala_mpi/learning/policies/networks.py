@@ -27,17 +27,17 @@ from gala_mpi.settings.policy import MLP
 
 
 def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:
-    """The logits, with FORBIDDEN where the masks, of the same shape, are 0."""
+    """Return the logits with FORBIDDEN where the masks, of the same shape, are 0."""
     return torch.where(masks.to(torch.bool), logits, FORBIDDEN)
 
 
 def drawn_by(seed: int) -> torch.Generator:
-    """The stream that a run's parameters are drawn from: the same on all ranks, and when its policy is made again."""
+    """Make the generator of a run's first parameters. It is the same on all ranks, and when the policy is loaded."""
     return torch.Generator().manual_seed(int(np.random.SeedSequence([seed]).generate_state(1)[0]))
 
 
 class Policy(nn.Module):
-    """What acts and is learned.
+    """The network that chooses actions, and that A2C and PPO also ask for values.
 
     The outputs of `heads`, which all work on the same features, stand side by side: those of the distribution, and last
     the value. Without a `critic` there is none, and values are empty, (N, 0).
@@ -71,13 +71,15 @@ class Policy(nn.Module):
         return [[*chain(self.body, head)] for head in self.heads]  # type: ignore[arg-type]
 
     def forward(self, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (N, width) and values (N,) of observations (N, ...) with which episodes begin, if it has a core."""
+        """Return the outputs (N, width) and values (N,) of observations (N, ...). A core starts from zeros."""
         # Not len: an exported policy takes any number.
         state = torch.zeros(observations.shape[0], self.state_size, device=observations.device)
         return self.step(observations, state)[:2]
 
     def step(self, observations: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Outputs, values and new states, of observations (N, ...) and of states (N, state_size) of their episodes."""
+        """Return outputs, values and new states, for observations (N, ...) and their episodes' states (N,
+        state_size).
+        """
         features, state = self.remember(self.body(self.inputs.of(self.without_masks(observations))), state)
         outputs, values = self.judge(features)
         return self.allowed(outputs, observations), values, state
@@ -89,19 +91,19 @@ class Policy(nn.Module):
             parameter[:count] = 0
 
     def without_masks(self, observations: torch.Tensor) -> torch.Tensor:
-        """What `inputs` takes of observations (N, ...)."""
+        """Return the part of observations (N, ...) that `inputs` takes."""
         return observations[:, : -self.distribution.width] if self.masked else observations
 
     def allowed(self, outputs: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """The outputs (N, width), with FORBIDDEN where the masks of the observations are 0."""
+        """Return the outputs (N, width) with FORBIDDEN where the masks of the observations are 0."""
         return forbid(outputs, observations[:, -self.distribution.width :]) if self.masked else outputs
 
     def remember(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """What the core makes of features (N, F) and of states (N, state_size) of episodes; without one, the same."""
+        """Pass features (N, F) and states (N, state_size) through the core. Without one, return them as they are."""
         return (features, state) if self.core is None else self.core(features, state)
 
     def judge(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs and values of features (N, F), as the body or the core gives them."""
+        """Return the outputs and values of features (N, F), as the body or the core gives them."""
         out = torch.cat([head(features) for head in self.heads], 1)
         return (out[:, :-1], out[:, -1]) if self.critic else (out, out[:, :0])
 
@@ -114,7 +116,18 @@ def make_policy(
     *,
     critic: bool = True,
 ) -> Policy:
-    """The policy that the configuration describes for an environment, drawn from `generator`. Raises ConfigError."""
+    """Make the policy that the settings describe for an environment.
+
+    Args:
+        config: The settings of the network.
+        observations: What the policy observes.
+        actions: What it chooses.
+        generator: The source of the first parameters.
+        critic: Whether the policy also gives values.
+
+    Raises:
+        ConfigError: If the network cannot serve these observations.
+    """
     if observations.inner is not None:
         policy = make_policy(config, observations.inner, actions, generator, critic=critic)
         policy.masked = True
@@ -145,7 +158,7 @@ def make_policy(
 
 
 def unused_settings(config: PolicyConfig, policy: Policy) -> list[str]:
-    """Options for hidden layers that are not the default, though the policy is a built-in network of convolutions."""
+    """Name the changed flags of hidden layers that a built-in network of convolutions ignores."""
     if len(policy.inputs.shape) != 3 or is_user_module(config.network):
         return []
     return [f"--{name}" for name in ("hidden", "activation") if getattr(config, name) != getattr(PolicyConfig, name)]
@@ -154,7 +167,7 @@ def unused_settings(config: PolicyConfig, policy: Policy) -> list[str]:
 def _body(
     config: PolicyConfig, observations: Observations, inputs: Inputs, generator: torch.Generator
 ) -> tuple[list[nn.Module], int]:
-    """Its layers and the features that they give; none for flat observations without a core: heads serve those."""
+    """Make the body's layers, and count its features. Flat observations without a core go straight to the heads."""
     name = config.network
     shape = inputs.shape
     if is_user_module(name):

@@ -7,7 +7,7 @@ says what is worth doing, unless `reward_centring` takes it out. Both kinds of s
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
 array along with the parameters, and merges it by the same weights, in place (`gossip.moments`). Nothing that follows
-from it is kept here. Its last columns may be those of `frames`, then those of `centring`. All is local.
+from it is kept here. Its last columns may be those of `frames`, then those of `centring`.
 """
 
 from __future__ import annotations
@@ -15,21 +15,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.control.history import HistoryLayout
-from gala_mpi.envs.environments import Episode, Simulators, Step
+from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.layer import Layer
+from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.outliers import ObservationOutliers, RewardOutliers, Warnings
 from gala_mpi.learning.policies.reward_centring import RewardCentring, fits
 from gala_mpi.learning.policies.rounding import ZeroInputs, floor_changes
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 from gala_mpi.settings import LearnerConfig
-
-Array = npt.NDArray[Any]
 
 # In deviations: what is farther out is as good as that.
 FARTHEST = 10.0
@@ -39,23 +38,31 @@ OF_EPISODES = {"discounted": "returns", LENGTHS: LENGTHS}
 
 
 def _clipped(values: Array) -> Array:
-    """Within FARTHEST of 0, in place. On small arrays np.clip spends most of its time in Python."""
+    """Clip to within FARTHEST of 0, in place. On small arrays np.clip spends most of its time in Python."""
     np.minimum(np.maximum(values, -FARTHEST, out=values), FARTHEST, out=values)
     return values
 
 
 def reward_columns(normalise: bool, centre: bool) -> int:
-    """The number of columns of `moments` that rewards take: four of `RewardCentring`, then one of the return."""
+    """Count the columns of `moments` that rewards take: four of `RewardCentring`, then one of the return."""
     return normalise * (1 + 4 * centre)
 
 
 class Normaliser:
-    """Normalises what a rank's simulators give; where `observations` or `rewards` is False those stay as they are.
+    """Normalises the observations and rewards of a rank's simulators.
 
-    shape: of one observation. gamma: the discount of returns. columns: those of a flat observation that are normalised,
-    if not all. further: columns of `moments`, behind its own, that others keep. floor: as --variance-floor.
-    centre: as --centre-rewards. warnings: what names inputs with outliers. history: the layout of an observation, if
-    it is a window.
+    Args:
+        simulators: Their number.
+        shape: The shape of one observation.
+        gamma: The discount of returns.
+        observations: Whether observations are normalised.
+        rewards: Whether rewards are.
+        columns: The columns of a flat observation that are normalised, if not all.
+        further: The columns of `moments`, behind its own, that others keep.
+        floor: The kind of floor of the variances. Only old stored policies have an absolute one.
+        centre: Whether rewards are centred, as by --centre-rewards.
+        warnings: Names the inputs that have outliers.
+        history: The layout of an observation, if it is a window.
     """
 
     def __init__(
@@ -112,7 +119,7 @@ class Normaliser:
             self._of_inputs[::2, self._seen.constant] = 0
 
     def observe(self, observations: Array, present: Array | None = None) -> Array:
-        """Take in what the simulators show, (N, *shape), where an agent is `present`; give all of it normalised."""
+        """Count the observations (N, *shape) of the agents that are `present`, and return all of them normalised."""
         if self._seen is None or self._zero_inputs is None or self._observation_outliers is None:
             return observations
         rows = self._zero_inputs.without_residues(observations.reshape(-1, self._size)[:, self._columns])
@@ -122,7 +129,7 @@ class Normaliser:
         return self._normalised(observations, hide_constants=bool(len(self._zero_inputs.columns)))
 
     def normalise(self, observations: Array) -> Array:
-        """The same without taking it in, for any number of observations: final ones, say. float32."""
+        """Normalise any number of observations, such as final ones, to float32 without counting them."""
         return self._normalised(observations, hide_constants=True)
 
     def linear_form(self) -> tuple[Array, Array, float]:
@@ -148,12 +155,15 @@ class Normaliser:
             numbers *= (1 / self._seen.deviation).astype(np.float32)
         if hide_constants:
             numbers[:, self._seen.constant] = 0
-        found = rows.astype(np.float32)
-        found[:, self._columns] = _clipped(numbers)
-        return found.reshape(observations.shape)
+        result = rows.astype(np.float32)
+        result[:, self._columns] = _clipped(numbers)
+        return result.reshape(observations.shape)
 
-    def rewards_of(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
-        """As `scale`, but centred first if that is asked for. The step's observations are normalised already."""
+    def learning_rewards(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
+        """Return a step's rewards as `scale` does, but without outliers, and centred first if that is asked for.
+
+        The step's observations must be normalised already.
+        """
         if self._earned is None:
             return step.rewards
         over = step.terminated | step.truncated
@@ -181,8 +191,8 @@ class Normaliser:
         ages = self._ages[rows]
         if outliers.unused:
             outliers.assume(*self._statistics_of_rewards(self._earned))
-        taken = (rewards, over, ages) if counted is None else (rewards[counted], over[counted], ages[counted])
-        if outliers.take(*taken):
+        judged = (rewards, over, ages) if counted is None else (rewards[counted], over[counted], ages[counted])
+        if outliers.take(*judged):
             self._earned.restart([0])
             self._returns[:] = 0
             if self._centring:
@@ -193,7 +203,7 @@ class Normaliser:
         return rewards
 
     def _statistics_of_rewards(self, returns: RunningStatistics) -> tuple[Array, Array, Array]:
-        """The count, the mean and the deviation (1,). Those of the `returns` stand in where none are kept."""
+        """Return the rewards' count, mean and deviation (1,). Where none are kept, those of `returns` stand in."""
         if self._centring is None:
             return returns.count, returns.mean * (1 - self._gamma), returns.deviation * ~returns.constant
         own = RunningStatistics(self._of_rewards[:, :1], "relative")
@@ -202,9 +212,13 @@ class Normaliser:
     def scale(
         self, rewards: Array, over: npt.NDArray[np.bool_], rows: slice = slice(None), counted: Array | None = None
     ) -> Array:
-        """The rewards of a step of simulators `rows` as they are to be learned from, float32.
+        """Return the rewards of a step as they are to be learned from, in float32.
 
-        `over`, as long as they are, says whether an episode ends, and `counted` whether a row enters the statistics.
+        Args:
+            rewards: The rewards (n,).
+            over: Whether each of them ends an episode.
+            rows: The simulators that they come from.
+            counted: Whether each of them enters the statistics. By default all do.
         """
         if self._earned is None:
             return rewards
@@ -226,9 +240,9 @@ class Normaliser:
         return (scaled if self._centring else _clipped(scaled)).astype(np.float32)
 
     def state(self) -> dict[str, npt.NDArray[np.float64]]:
-        """What the next step depends on, by names."""
-        found = {"moments": self.moments.copy(), "returns": self._returns.copy()}
-        return found | {LENGTHS: self._centring.lengths.copy()} if self._centring else found
+        """Return what the next step depends on, by name."""
+        state = {"moments": self.moments.copy(), "returns": self._returns.copy()}
+        return state | {LENGTHS: self._centring.lengths.copy()} if self._centring else state
 
     def restore(self, state: Mapping[str, Array]) -> None:
         """Take over what `state` gave; returns so far begin anew if they are missing, or those of other simulators.
@@ -238,8 +252,8 @@ class Normaliser:
         moments = state.get("moments")
         returns = state.get("returns")
         if moments is None or moments.dtype != np.float64 or moments.shape != self.moments.shape:
-            found = "missing" if moments is None else f"{moments.dtype} {moments.shape}"
-            raise ValueError(f"moments: {found}; expected float64 {self.moments.shape}")
+            actual = "missing" if moments is None else f"{moments.dtype} {moments.shape}"
+            raise ValueError(f"moments: {actual}; expected float64 {self.moments.shape}")
         if not np.isfinite(moments).all() or (moments[::2] < 0).any():
             raise ValueError("moments: expected finite numbers, and no count and no M2 below 0")
         self.moments[:] = moments
@@ -251,26 +265,21 @@ class Normaliser:
             self._centring.lengths[:] = lengths if valid else 0
 
 
-class NormalisedSimulators(Simulators):
-    """Others, as a policy is to see them and to learn from. What is recorded of their episodes stays as it is."""
+class NormalisedSimulators(Layer):
+    """The `raw` simulators as a policy sees them and learns from them. Recorded episodes stay as they are."""
 
     def __init__(self, simulators: Simulators, normaliser: Normaliser) -> None:
+        super().__init__(simulators)
         self.raw = simulators
         self.normaliser = normaliser
-        self.groups = simulators.groups
-        self.count = simulators.count
-        self.observations = simulators.observations
-        self.actions = simulators.actions
-        self.agents = simulators.agents
-        self.supervisor = simulators.supervisor
         self._may_restart = self.restarts.limit > 0
 
     def reset(self, seed: int) -> Array:
-        """Normalised observations (N, ...)."""
+        """Reset the simulators, and return normalised observations (N, ...)."""
         return self.normaliser.observe(self.raw.reset(seed), self.raw.present)
 
     def step(self, actions: Array, group: int = 0) -> Step:
-        """Observations, final ones and rewards are normalised."""
+        """Step a group, and normalise its observations, final observations and rewards."""
         step = self.raw.step(actions, group)
         normaliser = self.normaliser
         if step.final_observations is not None:
@@ -279,11 +288,11 @@ class NormalisedSimulators(Simulators):
         # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
         has_gaps = self.agents > 1 or (self._may_restart and not step.valid.all())
         counted = step.valid if has_gaps else None
-        step.rewards = normaliser.rewards_of(step, self.rows(group), counted)
+        step.rewards = normaliser.learning_rewards(step, self.rows(group), counted)
         return step
 
     def state(self) -> dict[str, Array] | None:
-        """With the returns so far. Not the statistics: they go with the parameters."""
+        """Return the simulators' state with the returns so far. The statistics go with the parameters instead."""
         state = self.raw.state()
         own = self.normaliser.state()
         return None if state is None else state | {name: own[key] for name, key in OF_EPISODES.items() if key in own}
@@ -294,16 +303,6 @@ class NormalisedSimulators(Simulators):
         own = {key: state[name] for name, key in OF_EPISODES.items() if name in state}
         self.normaliser.restore(own | {"moments": self.normaliser.moments.copy()})
 
-    @property
-    def under_way(self) -> list[Episode]:
-        """The episodes that are played now, as far as they are."""
-        return self.raw.under_way
-
-    def close(self) -> None:
-        """Free the simulators."""
-        self.raw.close()
-        self.groups = ()
-
 
 def normalised(
     simulators: Simulators,
@@ -312,10 +311,17 @@ def normalised(
     is_first: Callable[[str], bool] = lambda key: True,
     history: HistoryLayout | None = None,
 ) -> Simulators:
-    """The simulators, normalised as the configuration asks for; their moments have `further` columns for others.
+    """Wrap the simulators in the normalisation that the settings ask for, if any.
 
-    `is_first` is that of `Warnings`, and `history` that of `Normaliser`. Raises ConfigError if observations are to be
-    normalised, and all they show is images.
+    Args:
+        simulators: The raw simulators.
+        config: The learner's settings.
+        further: The columns of the statistics that others keep.
+        is_first: Gets a short key, and says whether no rank has warned of it yet.
+        history: The layout of an observation, if it is a window.
+
+    Raises:
+        ConfigError: If observations are to be normalised, but are only images.
     """
     observations = config.normalise_observations
     rewards = config.normalise_rewards
@@ -343,11 +349,11 @@ def normalised(
 
 
 def change_environment(simulators: Simulators) -> None:
-    """See `Normaliser.change_environment`."""
+    """Drop the simulators' statistics that may not carry over to another environment."""
     if isinstance(simulators, NormalisedSimulators):
         simulators.normaliser.change_environment()
 
 
 def moments_of(simulators: Simulators) -> npt.NDArray[np.float64]:
-    """The statistics that go with the parameters (3, n); n is 0 where nothing is normalised."""
+    """Return the statistics (3, n) that go with the parameters. n is 0 where nothing is normalised."""
     return simulators.normaliser.moments if isinstance(simulators, NormalisedSimulators) else np.zeros((3, 0))

@@ -1,4 +1,4 @@
-"""The normalisation of observations within a trained policy, by statistics that no longer change. Local."""
+"""The normalisation of observations within a trained policy, by statistics that no longer change."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 
 class NormalisedInputs(Inputs):
-    """Those of a policy that plays and does not learn: it normalises what it sees by itself, as `Normaliser` did."""
+    """The inputs of a trained policy, which normalises observations by statistics that no longer change."""
 
     def __init__(
         self,
@@ -29,18 +29,18 @@ class NormalisedInputs(Inputs):
         columns = observations.numbers
         size = math.prod(observations.shape)
         # Of the return there may be statistics as well.
-        seen = RunningStatistics(moments[:, : len(columns)], floor)
+        statistics = RunningStatistics(moments[:, : len(columns)], floor)
         mean = np.zeros(size)
         factor = np.ones(size, np.float32)
         farthest = np.full(size, np.inf, np.float32)
-        mean[columns] = seen.mean
-        factor[columns] = ~seen.constant / seen.deviation
+        mean[columns] = statistics.mean
+        factor[columns] = ~statistics.constant / statistics.deviation
         farthest[columns] = FARTHEST
         self.scaling = np.array([mean, factor, farthest])
         """Of each value, (3, n): what is subtracted, the factor, and the bound on the result."""
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
-        """Those of observations (N, ...) as the environment gives them, in float32."""
+        """Return the inputs for observations (N, ...) as the environment gives them, in float32."""
         apart = (observations.flatten(1).to(torch.float64) - self._mean).to(torch.float32)
         return super().of(torch.clamp(apart * self._factor, -self._farthest, self._farthest))

@@ -1,4 +1,4 @@
-"""Keeps rare, huge observations and rewards from spoiling the running statistics, which never forget. Local.
+"""Keeps rare, huge observations and rewards from spoiling the running statistics, which never forget.
 
 A flow solver gives such values after an impulsive start, and before it diverges. Counted in full, one of them shrinks
 all usual values to nothing. Each rank judges its own rows before they enter the statistics that ranks merge. What a run
@@ -13,7 +13,8 @@ from functools import partial
 
 import numpy as np
 
-from gala_mpi.learning.policies.fence import LEAST_EVIDENCE, Array, Fence, Report
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.policies.fence import LEAST_EVIDENCE, OutlierBounds, Report
 from gala_mpi.learning.policies.running_statistics import RunningStatistics, for_kernels
 
 # Distances beyond the usual range, in widths of it: below and above.
@@ -34,20 +35,22 @@ log = logging.getLogger(__name__)
 class Warnings:
     """Names inputs with outliers in the log.
 
-    name_of: the name of a column. is_first: gets a short key, and says whether no rank has warned of it yet.
+    Args:
+        name_of: Gives the name of a column.
+        is_first: Gets a short key, and says whether no rank has warned of it yet.
     """
 
     def __init__(self, name_of: Callable[[int], str], is_first: Callable[[str], bool] = lambda key: True) -> None:
         self._name_of = name_of
         self._is_first_rank = is_first
         self._warned: set[str] = set()
-        self.fences: list[Fence] = []
-        """Those that report here."""
+        self.all_bounds: list[OutlierBounds] = []
+        """The bounds that report here."""
 
     def finish(self) -> None:
-        """At the end of a run, name the outliers of its last steps, which no later step will report."""
-        for fence in self.fences:
-            fence.flush_reports()
+        """Name the outliers of a run's last steps, which no later step will report."""
+        for bounds in self.all_bounds:
+            bounds.flush_reports()
 
     def once(self, key: str, text: str) -> None:
         """Log any other warning, unless some rank has done so under this `key`."""
@@ -60,7 +63,14 @@ class Warnings:
         return first
 
     def of_observations(self, columns: list[int], value: float, low: float, high: float) -> None:
-        """A `Report` of the columns of observations."""
+        """Warn of outliers among the observations.
+
+        Args:
+            columns: The columns that have outliers.
+            value: The farthest value of the first of them.
+            low: The lower end of its usual range.
+            high: The upper end.
+        """
         # One key for all: a spike mostly reaches many sensors, and at different steps on each rank.
         if self._is_first("observations"):
             names = [self._name_of(column) for column in columns[:4]]
@@ -73,7 +83,15 @@ class Warnings:
             )
 
     def of_rewards(self, which: str, columns: list[int], value: float, low: float, high: float) -> None:
-        """With `which` rewards they are, a `Report` of them."""
+        """Warn of outliers among the rewards.
+
+        Args:
+            which: The rewards' name in the warning.
+            columns: Unused, as rewards have only one.
+            value: The farthest reward.
+            low: The lower end of the usual range.
+            high: The upper end.
+        """
         if self._is_first("rewards"):
             log.warning(
                 "%s has outliers: %.6g, where it is usually from %.6g to %.6g. Learning limits their size, but the "
@@ -88,21 +106,21 @@ class ObservationOutliers:
     def __init__(self, statistics: RunningStatistics, warnings: Warnings | None = None) -> None:
         self._statistics = statistics
         report = warnings.of_observations if warnings else None
-        self._fence = Fence(len(statistics.mean), OBSERVATION_REACH, OBSERVATION_NEAR, report)
+        self._bounds = OutlierBounds(len(statistics.mean), OBSERVATION_REACH, OBSERVATION_NEAR, report)
         if warnings:
-            warnings.fences.append(self._fence)
+            warnings.all_bounds.append(self._bounds)
 
     def update(self, rows: Array) -> None:
         """Take in the rows (N, n) of a step."""
-        fence = self._fence
+        bounds = self._bounds
         statistics = self._statistics
-        if fence.unused:
-            fence.assume(statistics.count, statistics.mean, statistics.deviation * ~statistics.constant)
+        if bounds.unused:
+            bounds.assume(statistics.count, statistics.mean, statistics.deviation * ~statistics.constant)
         rows = for_kernels(rows)
-        spoiled = fence.take(rows)
-        statistics.update(rows if fence.outliers(rows) is None else fence.replaced(rows))
+        spoiled = bounds.take(rows)
+        statistics.update(rows if bounds.outliers(rows) is None else bounds.replaced(rows))
         if spoiled is not None:
-            statistics.restart(spoiled, fence.sample)
+            statistics.restart(spoiled, bounds.sample)
 
 
 class RewardOutliers:
@@ -116,12 +134,12 @@ class RewardOutliers:
         def report(which: str) -> Report | None:
             return partial(warnings.of_rewards, which) if warnings else None
 
-        self._others = Fence(1, REWARD_REACH, REWARD_NEAR, report("the reward"))
+        self._others = OutlierBounds(1, REWARD_REACH, REWARD_NEAR, report("the reward"))
         # With a slow simulator a rank sees few episodes end.
         of_ends = report("the last reward of an episode")
-        self._last = Fence(1, LAST_REWARD_REACH, LAST_REWARD_NEAR, of_ends, LEAST_EVIDENCE)
+        self._last = OutlierBounds(1, LAST_REWARD_REACH, LAST_REWARD_NEAR, of_ends, LEAST_EVIDENCE)
         if warnings:
-            warnings.fences += self._others, self._last
+            warnings.all_bounds += self._others, self._last
         # By how many the outliers in the first steps of episodes outnumber the later ones.
         self._start_surplus = 0
         self.found = False
@@ -157,16 +175,16 @@ class RewardOutliers:
         return spoiled
 
     def clipped(self, rewards: Array, last: Array, ages: Array) -> Array:
-        """The rewards to learn from."""
+        """Return the rewards to learn from."""
         if not self.found:
             return rewards
-        found = rewards
+        others = rewards
         low = self._others.low[0]
         high = self._others.high[0]
         if high > low:
             # Even a bonus that is too rare to dominate keeps this much.
-            found = np.clip(rewards, self._others.lower[0], high + REWARD_NEAR[1] * (high - low))
+            others = np.clip(rewards, self._others.lower[0], high + REWARD_NEAR[1] * (high - low))
             if self._start_surplus > 0:
-                found = np.where(ages < START_STEPS, np.clip(rewards, low, high), found)
+                others = np.where(ages < START_STEPS, np.clip(rewards, low, high), others)
         ends = np.clip(rewards, self._last.lower[0], self._last.upper[0])
-        return np.where(last, ends, found).astype(rewards.dtype)
+        return np.where(last, ends, others).astype(rewards.dtype)

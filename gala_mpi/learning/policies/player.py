@@ -1,4 +1,4 @@
-"""A policy that plays and does not learn: it remembers each episode, and has noise of its own. Local."""
+"""A policy that plays and does not learn: it remembers each episode, and has noise of its own."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from gala_mpi.control.controllers import BLOCK_SIZE
 from gala_mpi.learning.policies.networks import Policy
-
-# Noise is drawn for so many episodes, however few are played: the first ones are the same then.
-BLOCK_SIZE = 8
 
 
 class Player:
-    """Plays up to BLOCK_SIZE episodes side by side, by the likeliest actions if `greedy`, else by sampled ones.
+    """Runs a trained policy in up to BLOCK_SIZE episodes side by side, with a recurrent state and noise of its own.
 
-    The same `seed` gives the same noise. `first` is the place of the first episode in the block that shares the seed.
-    Each episode has a row for each of its `agents`.
+    Args:
+        policy: The policy, which does not learn.
+        episodes: The number of episodes.
+        seed: The same seed gives the same noise.
+        greedy: Whether to take the likeliest actions, in place of sampled ones.
+        first: The place of the first episode in the block that shares the seed.
+        agents: The rows of each episode.
     """
 
     def __init__(
@@ -35,7 +38,7 @@ class Player:
 
     @torch.no_grad()
     def act(self, observations: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """Rows (N, k) of actions for what the episodes show, (N, ...)."""
+        """Return actions (N, k) for the episodes' observations (N, ...)."""
         outputs, _, self._state = self._policy.step(torch.from_numpy(observations), self._state)
         distribution = self._policy.distribution
         if self._greedy:

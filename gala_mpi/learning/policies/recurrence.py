@@ -31,7 +31,7 @@ class Core(nn.Module):
                 nn.init.zeros_(parameter)
 
     def forward(self, features: torch.Tensor, state: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """One step."""
+        """Take one step, and return the features and the new states."""
         if isinstance(self.cell, nn.GRUCell):
             hidden = self.cell(features, state)
             return hidden, hidden

@@ -1,4 +1,4 @@
-"""--centre-rewards: the critic learns how values differ from their mean, and not the mean itself. Local.
+"""--centre-rewards: the critic learns how values differ from their mean, and not the mean itself.
 
 Subtracting the mean reward changes the problem if the policy decides when episodes end. So a constant b is taken
 from every *value* instead: a reward loses (1 - gamma) b, or all of b if its step terminates the episode. This is
@@ -11,28 +11,31 @@ loses the mean of such rewards, and the others theirs. To a critic that cannot s
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.envs.environments import Step
+from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
-Array = npt.NDArray[Any]
 # What is left of a constant reward is rounding below this share of it. Scaling must not blow that up.
 ROUNDING = 1e-10
 
 
 @dataclass(frozen=True)
-class Heuristics:
-    """Each has its reason, and the value that switches it off. docs/results/heuristics.md gives their effects."""
+class CentringHeuristics:
+    """The heuristics of centred rewards, each with its reason and the value that switches it off.
+
+    docs/results/heuristics.md gives their effects.
+    """
 
     centres_fixed_lengths: bool = True
     """Episodes that all terminate at one length have the centring of their own that is described above. Off: False."""
     novelty: float = 0.04
-    """Until rewards tell states apart, the policy would follow the critic's noise. Instead an observation earns this
-    scaled reward for each standard deviation that it lies further from the mean. Off: 0."""
+    """While all rewards are equal, the policy would follow the critic's noise. Instead an observation earns this scaled
+    reward for each standard deviation that it lies further from the mean. Off: 0.
+    """
     optimism: float = 4.0
     """Where observations are not normalised, every value is lowered by this instead. The critic learns that only of
     the states that it sees, so the policy is drawn to others. Off: 0."""
@@ -41,11 +44,18 @@ class Heuristics:
     fails would else have only noise to learn from. Off: False."""
 
 
-HEURISTICS = Heuristics()
+HEURISTICS = CentringHeuristics()
 
 
 def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
-    """Whether some rewards have about the unit and the offset of those with these moments."""
+    """Return whether some rewards have about the unit and the offset of earlier ones.
+
+    Args:
+        rewards: The new rewards.
+        count: The number of the earlier ones.
+        mean: Their mean.
+        squares: The sum of their squared distances from the mean.
+    """
     if not HEURISTICS.inherits_statistics:
         return False
     deviation = np.sqrt(squares / max(count, 1))
@@ -88,38 +98,38 @@ class RewardCentring:
         self._episodes.restart([1])
 
     def _fixed_length(self) -> int:
-        """At which all episodes have terminated; 0 if there is none."""
+        """Return the length at which all episodes have terminated, or 0 if there is none."""
         if not HEURISTICS.centres_fixed_lengths:
             return 0
         episodes, length, squares = self._of_episodes[:, 0].tolist()
         return round(length) if squares < episodes * (ROUNDING * length) ** 2 else 0
 
     def centred(self, rewards: Array, terminated: Array, counted: Array | None = None) -> Array:
-        """The rewards (N,) of a step, in float64, after its `counted` rows have entered the statistics."""
+        """Count the `counted` rows of a step, and return its centred rewards (N,) in float64."""
         rows = np.empty((len(rewards), 2))
         rows[:, 0] = rewards
         rows[:, 1] = terminated
-        if len(taken := rows if counted is None else rows[counted]):
-            self._steps.update(taken)
+        if len(counted_rows := rows if counted is None else rows[counted]):
+            self._steps.update(counted_rows)
         reward, ending = self._steps.mean.tolist()
         if length := self._fixed_length():
             episodes, last, _ = self._of_episodes[:, 1].tolist()
             others = (reward - ending * last) / (1 - ending) if length > 1 and ending < 1 else last
             # The very first end may be a rare success, which its own mean would erase.
-            found: Array = rows[:, 0] - np.where(terminated, others if episodes == 1 else last, others)
+            centred: Array = rows[:, 0] - np.where(terminated, others if episodes == 1 else last, others)
         else:
             # Without discount or termination, values have no mean.
             value = reward / lost if (lost := 1 - self._gamma + self._gamma * ending) > 0 else 0.0
-            found = rows[:, 0] - np.where(terminated, value, (1 - self._gamma) * value)
-        found[np.abs(found) < ROUNDING * abs(reward)] = 0
-        return found
+            centred = rows[:, 0] - np.where(terminated, value, (1 - self._gamma) * value)
+        centred[np.abs(centred) < ROUNDING * abs(reward)] = 0
+        return centred
 
-    def exploring(self, terminated: Array, seen: Array) -> Array:
-        """Scaled rewards (N,) for as long as all centred ones were zero, as before a sparse reward's first success.
+    def exploring(self, terminated: Array, observations: Array) -> Array:
+        """Return scaled rewards (N,) for as long as all centred ones were zero, as before a first success.
 
-        `seen` (N, n) are the normalised observations, and may be empty.
+        `observations` (N, n) are normalised, and may be empty.
         """
-        if seen.size:
-            found: Array = HEURISTICS.novelty * (np.sqrt(np.square(seen).mean(1)) - 1)
-            return found
+        if observations.size:
+            bonus: Array = HEURISTICS.novelty * (np.sqrt(np.square(observations).mean(1)) - 1)
+            return bonus
         return (-HEURISTICS.optimism * np.where(terminated, 1, 1 - self._gamma)).astype(np.float32)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import numpy as np
 
 from gala_mpi.control.history import HistoryLayout
-from gala_mpi.learning.policies.running_statistics import Array, RunningStatistics
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 # What cancellation leaves of a zero is a small multiple of a power of two. A real signal, in however small a unit, uses
 # all its bits. The bound on the size is 32 units in the last place of a float32 near 1.
@@ -20,15 +21,17 @@ LEAST_CHANGE = 0.01
 
 
 def is_residue(values: Array, sizes: Array) -> Array:
-    """Tell which values (N, n) are zero but for the rounding errors of numbers of about these `sizes` (n,)."""
+    """Mark the values (N, n) that are zero but for the rounding errors of numbers of about these `sizes` (n,)."""
     digits = np.ldexp(np.frexp(values)[0], RESIDUE_BITS)
-    found: Array = (np.abs(values) < LARGEST_RESIDUE * sizes) & (digits == np.rint(digits))
-    return found
+    residues: Array = (np.abs(values) < LARGEST_RESIDUE * sizes) & (digits == np.rint(digits))
+    return residues
 
 
 class ZeroInputs:
     """The columns of the `statistics` that have only been zero. Rounding errors do not end that.
 
+    An input that is scaled by the deviation of its rounding errors saturates at the least real noise, as of a sensor.
+    This and `floor_changes` act on the statistics during training, so a trained policy needs to know nothing of them.
     The changes in a `history` have the rounding errors of their sensors.
     """
 

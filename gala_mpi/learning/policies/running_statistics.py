@@ -1,15 +1,12 @@
-"""The count, the mean and M2, the sum of squared distances to the mean, of values over all rows so far. Local."""
+"""The count, the mean and M2, the sum of squared distances to the mean, of values over all rows so far."""
 
 from __future__ import annotations
-
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _learning
-
-Array = npt.NDArray[Any]
+from gala_mpi.envs.spaces import Array
 
 # A variance, added to each: what hardly varies is not blown up.
 LEAST_VARIANCE = 1e-8
@@ -19,7 +16,7 @@ RELATIVE_VARIANCE = 1e-12
 VARIANCE_OF_ZERO = 1e-50
 # Merging the statistics of a constant leaves a deviation below this share of it, far below float32's resolution.
 ROUNDING = 1e-12
-# After a restart, other ranks may send the spoiled statistics back. For so many updates, a variance that is so many
+# After a restart, other ranks may send the spoiled statistics back. For this many updates, a variance that is this many
 # times that of the rank's own rows counts as theirs.
 GUARDED_UPDATES = 256
 SPOILED_VARIANCE = 16
@@ -47,21 +44,21 @@ class RunningStatistics:
     @property
     def deviation(self) -> npt.NDArray[np.float64]:
         """The square root of the variances, (n,), above 0."""
-        found = np.empty(len(self.mean))
-        _learning.deviations(self.count, self.mean, self._squares, found, self._floor)
-        return found
+        deviations = np.empty(len(self.mean))
+        _learning.deviations(self.count, self.mean, self._squares, deviations, self._floor)
+        return deviations
 
     @property
     def variance(self) -> npt.NDArray[np.float64]:
         """The variances (n,), without a floor."""
-        found: npt.NDArray[np.float64] = self._squares / np.maximum(self.count, 1)
-        return found
+        variances: npt.NDArray[np.float64] = self._squares / np.maximum(self.count, 1)
+        return variances
 
     @property
     def constant(self) -> npt.NDArray[np.bool_]:
         """Which values (n,) have never varied. A policy has seen them as 0, and its weights on them are untrained."""
-        found: npt.NDArray[np.bool_] = self._squares <= self.count * (ROUNDING * self.mean) ** 2
-        return found
+        is_constant: npt.NDArray[np.bool_] = self._squares <= self.count * (ROUNDING * self.mean) ** 2
+        return is_constant
 
     def update(self, rows: Array) -> None:
         """Take in rows (N, n) of finite values.

@@ -15,12 +15,14 @@ from gala_mpi.user_code import EndedProgramError, import_named, provided, summar
 
 
 def is_user_module(name: str) -> bool:
-    """Whether a setting names a function of the user's (module:function)."""
+    """Return whether a setting names a function of the user's (module:function)."""
     return ":" in name
 
 
 def _unfit(module: nn.Module) -> str:
-    """The first dropout, buffer (running statistics, say), or frozen parameter or one of another type; or nothing."""
+    """Name the first dropout, buffer (running statistics, say), frozen parameter or parameter of another
+    type, if any.
+    """
     for name, part in module.named_modules():
         # Attention has a rate of its own, as have torch's recurrent layers.
         rate = part.p if isinstance(part, _DropoutNd) else getattr(part, "dropout", 0.0)
@@ -39,9 +41,16 @@ def _unfit(module: nn.Module) -> str:
 def make_user_module(
     name: str, space: Space, shape: tuple[int, ...], generator: torch.Generator
 ) -> tuple[list[nn.Module], int]:
-    """What `module:function` gives for an observation space, and how many features that makes of inputs (N, *shape).
+    """Make the user's network, and count the features that it gives.
 
-    All ranks draw the same values. Raises ConfigError, which says what is wrong, unless features are (N, F), float32.
+    Args:
+        name: The function that makes it, as module:function.
+        space: The observation space, which the function gets.
+        shape: The shape of one input.
+        generator: The source of the seed, so that all ranks draw the same parameters.
+
+    Raises:
+        ConfigError: If the function fails, or the features are not (N, F) in float32.
     """
     module_name, _, function = name.partition(":")
 
@@ -69,8 +78,8 @@ def make_user_module(
     except Exception as error:
         raise refuse(f"it failed on inputs {tuple(inputs.shape)} ({summary(error)})") from error
     if not isinstance(features, torch.Tensor) or features.dtype != torch.float32 or features.ndim != 2:
-        found = f"{features.dtype} {tuple(features.shape)}" if isinstance(features, torch.Tensor) else type(features)
-        raise refuse(f"of inputs {tuple(inputs.shape)} it makes {found}, not float32 (2, features)")
+        actual = f"{features.dtype} {tuple(features.shape)}" if isinstance(features, torch.Tensor) else type(features)
+        raise refuse(f"of inputs {tuple(inputs.shape)} it makes {actual}, not float32 (2, features)")
     # Images may have their channels last in memory. `view` would fail on what convolutions make of those.
     module.register_forward_pre_hook(lambda _, given: given[0].contiguous())
     return [module], features.shape[1]

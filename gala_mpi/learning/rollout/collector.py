@@ -12,16 +12,23 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout import unfinished
-from gala_mpi.learning.rollout.engine import Array, Choices, Engine
+from gala_mpi.learning.rollout.engine import Choices, Engine
 from gala_mpi.learning.rollout.fused import Fused, Kernels
 from gala_mpi.learning.rollout.recomputation import Recomputation
 from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
 from gala_mpi.learning.rollout.transitions import Transitions
+from gala_mpi.learning.rollout.unfinished import (
+    LARGEST_BYTES,
+    is_valid_stream,
+    pack_tensors,
+    read_counters,
+    unpack_tensors,
+)
 from gala_mpi.stopwatch import Stopwatch
 
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
@@ -40,25 +47,45 @@ def make_passes(
     several: bool,
     kernels: Kernels | None = None,
 ) -> Engine:
-    """What computes a policy's passes over rollouts of observations like these (N, ...); the rest as `Collector`."""
+    """Choose the engine that computes a policy's passes over rollouts.
+
+    Args:
+        policy: The policy.
+        steps: The length of a rollout.
+        observations: An example (N, ...) of the observations of a step.
+        dtype: The number format of the network's body.
+        groups: The groups of simulators, whose observations come in turns.
+        several: Whether a rollout is evaluated several times, or in parts. A tape serves only one whole pass.
+        kernels: The kernels of the fused path, if that is to be taken.
+    """
     count = len(observations)
     if kernels is not None:
         return Fused(policy, kernels, steps, count, groups)
     if serves(policy) and not several:
         return Tape(policy, steps, count, dtype, groups)
-    return Recomputation(policy, steps, count, observations.shape[1:], observations.dtype, dtype, groups)
+    return Recomputation(
+        policy, steps, count, observations.shape[1:], observations.dtype, precision=dtype, groups=groups
+    )
 
 
 class Collector:
     """Steps a rank's simulators with its policy. The simulators continue where the last rollout ended.
 
     Where they are in G groups, each step has G turns: turn t is step t // G of group t % G. A group's next actions are
-    chosen as soon as it has stepped, and a GPU does that while the other groups step. In memory, and so for a learner,
-    the turns of a step lie side by side, as if all simulators had stepped at once.
+    chosen as soon as it has stepped, and a GPU does that while the other groups step. In memory, and so for an
+    algorithm, the turns of a step lie side by side, as if all simulators had stepped at once.
 
-    several: whether a learner evaluates a rollout several times, or parts of it: a tape serves one whole pass alone.
-    kernels: those of the fused path, if it is to be taken. loop: what is told of each step of the simulators.
-    A `generator` of the CPU gives the same draws on any device.
+    Args:
+        simulators: The simulators, which are reset here.
+        policy: The policy.
+        steps: The length of a rollout.
+        seed: The seed of the first simulator.
+        generator: The source of the actions' noise. One of the CPU gives the same draws on any device.
+        stopwatch: Times the phases of a step.
+        dtype: The number format of the network's body.
+        several: Whether a rollout is evaluated several times, or in parts.
+        kernels: The kernels of the fused path, if that is to be taken.
+        loop: Hears of each step of the simulators.
     """
 
     def __init__(
@@ -95,8 +122,8 @@ class Collector:
         noise = torch.zeros(*turns, distribution.noise, device=self._device)
         self._drawn = noise.to(generator.device)
         self._choices = Choices(noise, self._chosen, torch.zeros(turns, device=self._device))
-        shown = torch.from_numpy(observations)
-        self.passes = make_passes(policy, steps, shown, dtype, self._groups, several=several, kernels=kernels)
+        example = torch.from_numpy(observations)
+        self.passes = make_passes(policy, steps, example, dtype, self._groups, several=several, kernels=kernels)
         self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
         self._truncated_values = torch.zeros(turns, device=self._device)
         # On a CPU these are the very same memory.
@@ -112,9 +139,7 @@ class Collector:
         """Whole steps of the latest rollout."""
         self._resumes = False
         rereads = isinstance(self.passes, Recomputation)
-        self.saves_partial_rollout = (
-            rereads and sum(one.nbytes for one in self._buffers.values()) <= unfinished.LARGEST_BYTES
-        )
+        self.saves_partial_rollout = rereads and sum(one.nbytes for one in self._buffers.values()) <= LARGEST_BYTES
         """Whether `under_way` keeps a rollout."""
 
     def forget(self) -> None:
@@ -123,44 +148,44 @@ class Collector:
 
     @property
     def rereading(self) -> Recomputation:
-        """The engine, with what only one for `several` passes offers."""
+        """The engine, with the methods that only one for `several` passes has."""
         return cast("Recomputation", self.passes)
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
-        """What the next rollout depends on, by names; the simulators' part only if they can be saved."""
-        found = {"actions.stream": self._generator.get_state().numpy()}
+        """Return what the next rollout depends on, by name. The simulators' part is there only if they can be saved."""
+        state = {"actions.stream": self._generator.get_state().numpy()}
         # After an error in a rollout some simulators are ahead of others, and one may be broken.
         if not self._within_rollout and (simulators := self._simulators.state()) is not None:
-            found["observations"] = torch.cat(self._observations).cpu().numpy()
+            state["observations"] = torch.cat(self._observations).cpu().numpy()
             if self.passes.memory.numel():
-                found["memory"] = self.passes.memory.cpu().numpy()
-            found |= {f"simulators.{name}": values for name, values in simulators.items()}
-        return found
+                state["memory"] = self.passes.memory.cpu().numpy()
+            state |= {f"simulators.{name}": values for name, values in simulators.items()}
+        return state
 
     def restore(self, state: Mapping[str, npt.NDArray[Any]]) -> bool:
-        """Take over what `state` gave; whether the simulators continue too, or stay as they began."""
+        """Take over what `state` gave, and return whether the simulators continue too, or stay as they began."""
         with contextlib.suppress(KeyError, RuntimeError, TypeError):
             # Another device's streams are of another kind.
             stream = torch.from_numpy(state["actions.stream"])
-            if self._device.type != "cpu" or unfinished.is_valid_stream(stream):
+            if self._device.type != "cpu" or is_valid_stream(stream):
                 self._generator.set_state(stream)
         prefix = "simulators."
         saved = {name.removeprefix(prefix): values for name, values in state.items() if name.startswith(prefix)}
-        shown = state.get("observations")
+        observations = state.get("observations")
         now = torch.cat(self._observations)
-        if shown is None or shown.shape != now.shape or torch.from_numpy(shown).dtype != now.dtype:
+        if observations is None or observations.shape != now.shape or torch.from_numpy(observations).dtype != now.dtype:
             return False
         memory = torch.from_numpy(state.get("memory", np.zeros((len(now), 0), np.float32)))
         remembered = self.passes.memory
         if memory.shape != remembered.shape or memory.dtype != remembered.dtype:
             return False
-        if not np.isfinite(shown).all() or not memory.isfinite().all():
+        if not np.isfinite(observations).all() or not memory.isfinite().all():
             return False
         try:
             self._simulators.restore(saved)
         except ValueError:
             return False
-        self._observations = self._show_all(shown)
+        self._observations = self._show_all(observations)
         remembered.copy_(memory)
         return True
 
@@ -172,28 +197,31 @@ class Collector:
         return self.rereading.buffers | own | columns | {"truncated_values": self._truncated_values}
 
     def kind(self, drifting: bool) -> list[int]:
-        """What decides the meaning of the buffers, beside their shapes."""
+        """Return what decides the meaning of the buffers, beside their shapes."""
         return [isinstance(self.passes, Fused), drifting]
 
     def under_way(self) -> dict[str, Array]:
-        """The latest rollout as far as it has come, for `resume`; nothing without `saves_partial_rollout`."""
+        """Return the latest rollout as far as it has come, for `resume`. That needs `saves_partial_rollout`."""
         if not (self.saves_partial_rollout and self.steps):
             return {}
         steps = np.array([self.steps, *self.kind(self._choices.drifting)], np.int64)
-        return unfinished.packed(ROLLOUT, self._buffers) | {STEPS: steps}
+        return pack_tensors(ROLLOUT, self._buffers) | {STEPS: steps}
 
     def resume(self, state: Mapping[str, Array], *, drifting: bool, reset: bool) -> None:
         """Have the next `collect` finish the rollout of `under_way`, if that fits this collector.
 
-        `drifting`: it will be given an `after_step`. `reset`: the simulators have begun new episodes since.
+        Args:
+            state: What `under_way` gave.
+            drifting: Whether `collect` will be given an `after_step`.
+            reset: Whether the simulators have begun new episodes since.
         """
-        steps, *kind = unfinished.counts(state, STEPS, 3) or [0]
+        steps, *kind = read_counters(state, STEPS, 3) or [0]
         if not (self.saves_partial_rollout and 0 < steps <= self._steps and kind == self.kind(drifting)):
             return
-        if (found := unfinished.unpacked(ROLLOUT, state, self._buffers, self.choices)) is None:
+        if (buffers := unpack_tensors(ROLLOUT, state, self._buffers, self.choices)) is None:
             return
         for name, buffer in self._buffers.items():
-            buffer.copy_(found[name])
+            buffer.copy_(buffers[name])
         self.steps = steps
         self._resumes = True
         self._choices.drifting = drifting
@@ -201,7 +229,7 @@ class Collector:
         begins[steps + 1 :] = 0
         if reset:
             last = self.transitions(steps - 1, steps)
-            last.truncate(self.rereading.values_of)
+            last.truncate(self.rereading.estimate_values)
             self._on_host["truncated"].reshape(self._steps, -1)[steps - 1] = last.truncated[0].cpu().numpy()
             states[steps] = 0
             begins[steps] = 1
@@ -210,7 +238,7 @@ class Collector:
         return torch.from_numpy(np.asarray(array)).to(self._device)
 
     def _show_all(self, observations: npt.NDArray[Any]) -> list[torch.Tensor]:
-        """What each group shows, of the observations of all."""
+        """Upload the observations of all simulators, and return those of each group."""
         return [self._staging.up(observations[self._simulators.rows(group)], group) for group in range(self._groups)]
 
     def collect(self, after_step: Callable[[int], None] | None = None) -> Rollout:
@@ -287,7 +315,7 @@ class Collector:
             self._choices.noise.copy_(self._drawn)
 
     def _end_step(self, after_step: Callable[[int], None] | None) -> None:
-        """All groups have stepped, so the simulators' state can be saved."""
+        """Finish a step. All groups have stepped now, so the simulators' state can be saved."""
         if after_step is not None:
             after_step(self.steps)
         self._loop.poll()
@@ -297,7 +325,7 @@ class Collector:
             self._within_rollout = True
 
     def transitions(self, begin: int, end: int) -> Transitions:
-        """Steps that the current rollout has taken, as views. Needs `several` or `saves_partial_rollout`."""
+        """Return views of some steps of the current rollout. That needs `several` or `saves_partial_rollout`."""
         observations, states, begins = (tensor[begin : end + 1] for tensor in self.rereading.seen)
         log_probs = self.passes.log_probs(self._choices).view(self._steps, -1)
         return Transitions(
@@ -311,7 +339,7 @@ class Collector:
         )
 
     def shuffled(self, count: int) -> torch.Tensor:
-        """The numbers below `count` in a random order, from the stream that a checkpoint holds."""
+        """Return the numbers below `count` in a random order, from the stream that a checkpoint holds."""
         return torch.randperm(count, generator=self._generator, device=self._drawn.device).to(self._device)
 
     def _act(self, turn: int) -> None:

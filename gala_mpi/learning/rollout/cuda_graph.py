@@ -43,6 +43,6 @@ class CudaGraph(Generic[T]):
             self._result = work()
 
     def replay(self) -> T:
-        """Do the work, without waiting for it. What it gave the first time: the same tensors, with other values."""
+        """Queue the work, and return the tensors that it gave the first time. They get new values."""
         self._graph.replay()
         return self._result

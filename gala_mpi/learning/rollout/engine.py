@@ -1,7 +1,7 @@
 """The interface of the gradient engines: `recomputation` (autograd), the `tape` with its sparse body, and `fused`.
 
 An engine makes a policy's passes over a rollout of T steps of N simulators, and differentiates a loss of them. The
-observations of a step may come in several groups, one *turn* of n rows each. All is local.
+observations of a step may come in several groups, one *turn* of n rows each.
 
 No clock chooses among them, so runs stay reproducible.
 """
@@ -13,15 +13,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import numpy.typing as npt
 import torch
 
+from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import Policy
 
-Array = npt.NDArray[Any]
 Scalar = torch.Tensor | float
 Terms = dict[str, Scalar]
 # The clip range that selects the plain policy gradient.
@@ -51,7 +50,9 @@ class Minibatch(NamedTuple):
 
 @dataclass
 class Choices:
-    """A rollout's noise, actions and log-probabilities (turns, n, ...). `drifting`: the parameters change within it."""
+    """A rollout's noise, actions and log-probabilities (turns, n, ...). It is `drifting` if parameters change
+    within.
+    """
 
     noise: torch.Tensor
     actions: torch.Tensor
@@ -60,7 +61,7 @@ class Choices:
 
     @cached_property
     def arrays(self) -> tuple[Array, Array, Array]:
-        """The same memory, on a CPU."""
+        """The three tensors as arrays over the same memory, on a CPU."""
         return self.noise.numpy(), self.actions.numpy(), self.log_probs.numpy()
 
 
@@ -83,7 +84,7 @@ class Engine(ABC):
 
     @abstractmethod
     def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
+        """Return the outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
 
     @torch.no_grad()
     def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
@@ -101,19 +102,19 @@ class Engine(ABC):
 
     @abstractmethod
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`."""
+        """Return the values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`."""
 
     def finish(self, choices: Choices) -> tuple[Array, ...]:
-        """End the rollout; the first three columns of a `Minibatch`, if this engine reads those."""
+        """End the rollout, and return the first three columns of a `Minibatch` if this engine reads those."""
         return ()
 
     @abstractmethod
     def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (T, N, width) and values (T, N) as they were in the rollout."""
+        """Return the outputs (T, N, width) and the values (T, N) as they were in the rollout."""
 
     @torch.no_grad()
     def log_probs(self, choices: Choices) -> torch.Tensor:
-        """Log-probabilities of the actions as they were in the rollout, T * N in any shape."""
+        """Return the log-probabilities of the actions as they were in the rollout, T * N in any shape."""
         if choices.drifting:
             return choices.log_probs
         outputs = self.taken()[0]
@@ -125,7 +126,7 @@ class Engine(ABC):
         """Values (N,) of what follows the last step."""
 
     def dead_units(self) -> torch.Tensor:
-        """The share of hidden units that ReLU has kept at 0 throughout; NaN if that is not known."""
+        """Return the share of hidden units that ReLU has kept at 0 throughout, or NaN if that is not known."""
         return torch.tensor(torch.nan)
 
     @property

@@ -1,7 +1,7 @@
 """The fused path of the built-in dense policy on a CPU: acting, or loss and backward pass, in one call of a C kernel.
 
 On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general path
-and the reference of the tests. All calls are local.
+and the reference of the tests.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ import torch
 from torch import nn
 
 from gala_mpi import _learning
+from gala_mpi.envs.spaces import Array
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.engine import Array, Choices, Minibatch, Terms
+from gala_mpi.learning.rollout.engine import Choices, Minibatch, Terms
 from gala_mpi.learning.rollout.recomputation import Recomputation
 
 TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
@@ -24,7 +25,7 @@ MOST_PARAMETERS = 300_000
 
 
 def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
-    """Whether the policy is a small pair of multilayer perceptrons on a CPU, without masks."""
+    """Return whether the policy is a small pair of multilayer perceptrons on a CPU, without masks."""
     return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and not policy.masked
 
 
@@ -47,7 +48,7 @@ class Kernels:
         self._grad = flat.grad.numpy()
 
     def values(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Values (...) of float32 inputs (..., features)."""
+        """Return the values (...) of float32 inputs (..., features)."""
         values = np.empty(inputs.shape[:-1], np.float32)
         _learning.dense_values(self.network, inputs.contiguous().numpy(), values)
         return torch.from_numpy(values)
@@ -61,7 +62,12 @@ class Kernels:
 
 
 class Fused(Recomputation):
-    """Passes by `kernels`. Keeps the policy's inputs in place of observations, and runs the critic afterwards."""
+    """Acts, or computes a loss and its backward pass, in one call of a C kernel.
+
+    On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general
+    path and the reference of the tests. This engine keeps the policy's inputs in place of observations, and runs the
+    critic after the rollout.
+    """
 
     name = "fused kernels"
 
@@ -75,41 +81,41 @@ class Fused(Recomputation):
         """Keep the inputs of a turn and, unless the rollout is over, write its actions and log-probabilities."""
         inputs = self._inputs[t]
         noise, actions, log_probs = choices.arrays
-        shown = self._policy.inputs.of(observations) if self._images else observations
-        inputs[:] = shown.numpy().reshape(inputs.shape)
+        features = self._policy.inputs.of(observations) if self._images else observations
+        inputs[:] = features.numpy().reshape(inputs.shape)
         if t < len(noise):
             _learning.dense_act(self.kernels.network, inputs, noise[t], actions[t], log_probs[t])
 
     def finish(self, choices: Choices) -> tuple[Array, ...]:
-        """Compute the values of all T + 1 steps; returns inputs, actions and log-probabilities of the first T."""
+        """Compute the values of all T + 1 steps, and return inputs, actions and log-probabilities of the first T."""
         _learning.dense_values(self.kernels.network, self._inputs, self._values.numpy())
         return self._inputs[: -self._groups], *choices.arrays[1:]
 
     def log_probs(self, choices: Choices) -> torch.Tensor:
-        """The kernel has written them."""
+        """Return the log-probabilities that the kernel has written."""
         return choices.log_probs
 
-    def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
-        """Values (S, N) of inputs like those of `seen`."""
+    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Return the values (S, N) of inputs like those of `seen`."""
         return self.kernels.values(observations)
 
     def gradient(self, grad: torch.Tensor, loss: object, minibatch: Callable[[], Minibatch]) -> Terms:
-        """In one call of the kernel."""
+        """Overwrite the flat gradient in one call of the kernel, and return the loss's terms."""
         return self.kernels.gradient(minibatch())
 
     def begin(self) -> None:
-        """There is no recurrent state to carry over."""
+        """Do nothing, as there is no recurrent state to carry over."""
 
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
         return observations
 
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of the observations (n, ...)."""
+        """Return the values of the observations (n, ...)."""
         return self.kernels.values(self._policy.inputs.of(observations))
 
     @torch.no_grad()
     def dead_units(self) -> torch.Tensor:
-        """The share of hidden units that ReLU keeps at 0 on the whole rollout; NaN without ReLU."""
+        """Return the share of hidden units that ReLU keeps at 0 on the whole rollout, or NaN without ReLU."""
         highest = []
         for layers in self._policy.chains:
             rows = self._observations.flatten(0, 1)

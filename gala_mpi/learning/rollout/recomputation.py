@@ -22,10 +22,21 @@ ROWS_AT_ONCE = 256
 
 
 class Recomputation(Engine):
-    """Passes of a policy over T + 1 batches of N observations (N, *shape) of a type, and again over the first T.
+    """The general engine, for any policy and at any parameters: it keeps the observations, and passes them again.
 
-    The body computes in `precision`, float32 or bfloat16. The observations of a step may come in so many `groups`, one
-    turn each.
+    A policy with a core goes through the rollout again step by step, from the state that each episode had when the
+    rollout began. `_states[t]` is what it remembers before the observations of turn t. The pass before writes it, and
+    `restart` where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph,
+    does no harm.
+
+    Args:
+        policy: The policy.
+        steps: The length T of a rollout, which has T + 1 batches of observations.
+        count: The number N of simulators.
+        shape: The shape of one observation.
+        dtype: The type of the observations.
+        precision: The number format of the network's body, float32 or bfloat16.
+        groups: The groups of simulators, whose observations come in turns.
     """
 
     name = "autograd"
@@ -37,6 +48,7 @@ class Recomputation(Engine):
         count: int,
         shape: tuple[int, ...],
         dtype: torch.dtype,
+        *,
         precision: torch.dtype = torch.float32,
         groups: int = 1,
     ) -> None:
@@ -60,7 +72,7 @@ class Recomputation(Engine):
         self._values = torch.zeros(turns, rows, device=self._device)
 
     def _by_step(self, turns: torch.Tensor) -> torch.Tensor:
-        """The same memory, with the rows of all groups side by side: (T, N, ...)."""
+        """View a tensor of turns with the rows of all groups side by side: (T, N, ...)."""
         return turns.view(len(turns) // self._groups, self._count, *turns.shape[2:])
 
     @property
@@ -88,7 +100,7 @@ class Recomputation(Engine):
 
     @torch.no_grad()
     def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
+        """Return the outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
         self._observations[t] = observations
         states = self._states[t]
         next_turn = t + self._groups
@@ -104,15 +116,15 @@ class Recomputation(Engine):
 
     @torch.no_grad()
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
-        """Values of the final observations of episodes that have `ended` (n,), bool, before turn `t`.
+        """Return the values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`.
 
-        Call it before `restart`.
+        Call this before `restart`.
         """
         features, _ = self._policy.remember(self._features(observations), self._states[t, ended])
         return self._policy.judge(features)[1]
 
     def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Outputs (T, N, width) and values (T, N) as they were in the rollout."""
+        """Return the outputs (T, N, width) and the values (T, N) as they were in the rollout."""
         return self._by_step(self._outputs)[: self._steps], self._by_step(self._values)[: self._steps]
 
     @property
@@ -153,8 +165,8 @@ class Recomputation(Engine):
         outputs, values = self._policy.judge(features.flatten(0, -2))
         return self._policy.allowed(outputs, chosen).view(*rows.shape, -1), values.view(rows.shape)
 
-    def values_of(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
-        """Values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
+    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Return the values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
         parts = torch.split(observations.flatten(0, 1), ROWS_AT_ONCE)
         features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
         if self._policy.core is not None:
@@ -162,11 +174,11 @@ class Recomputation(Engine):
         return self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2])
 
     def _remembered(self, features: torch.Tensor, state: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
-        """What the core makes of features (T, n, F) of some simulators, step by step."""
-        found = []
+        """Pass the features (T, n, F) of some simulators through the core, step by step."""
+        outputs = []
         for t, step in enumerate(features):
             if t:
                 state = state * (1 - begins[t])
             step, state = self._policy.remember(step, state)
-            found.append(step)
-        return torch.stack(found)
+            outputs.append(step)
+        return torch.stack(outputs)

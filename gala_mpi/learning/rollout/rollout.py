@@ -9,7 +9,8 @@ from functools import cached_property
 import torch
 
 from gala_mpi.envs.environments import Episode
-from gala_mpi.learning.rollout.engine import Array, Engine
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.rollout.engine import Engine
 
 
 @dataclass

@@ -7,51 +7,55 @@ chooses the actions of another. What is given to it is done in that order.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
-import numpy.typing as npt
 import torch
 
+from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
-
-Array = npt.NDArray[Any]
 
 
 class Staging(Protocol):
-    """What a rollout asks of its device. `actions` has rows (n, k) for each of its turns."""
+    """Moves observations up to the policy's device, has its passes made there, and moves actions down.
+
+    On a CPU all is done when a call returns. A GPU works on by itself, in the order of the calls, so the simulators of
+    one group can step while it chooses the actions of another. `actions` has rows (n, k) for each turn of a rollout.
+    """
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
-        """Observations (n, ...) of a group on the device, there always in the same place."""
+        """Return the observations (n, ...) of a group on the device, where they always lie in the same place."""
 
     def work(self, turn: int, choose: Callable[[], object]) -> None:
-        """Do what writes the actions of a turn; after the last one, what follows it. The same each time for a turn."""
+        """Call `choose`, which writes the actions of a turn, or what follows the last. It is the same in each
+        rollout.
+        """
 
     def down(self, turn: int) -> Array:
-        """The actions (n, k) of a turn, for the simulators. Waits for no work that was given after its own."""
+        """Return the actions (n, k) of a turn for the simulators, without waiting for any later work."""
 
 
 class OnCpu:
-    """See `Staging`."""
+    """The `Staging` of a CPU, which copies nothing."""
 
     def __init__(self, actions: torch.Tensor) -> None:
         self._actions = actions.numpy()
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
-        """See `Staging`."""
+        """Return the observations as a tensor over the same memory."""
         return torch.from_numpy(observations)
 
     def work(self, turn: int, choose: Callable[[], object]) -> None:
-        """See `Staging`."""
+        """Choose the actions at once."""
         choose()
 
     def down(self, turn: int) -> Array:
-        """See `Staging`."""
+        """Return a view of the turn's actions."""
         actions: Array = self._actions[turn]
         return actions
 
 
 class OnGpu:
-    """See `Staging`. With `graphs` the work of each turn is captured as a CUDA graph when it is first done."""
+    """The `Staging` of a GPU. With `graphs` the work of each turn is captured as a CUDA graph when it is first done."""
 
     def __init__(self, actions: torch.Tensor, *, graphs: bool) -> None:
         self._actions = actions
@@ -65,17 +69,17 @@ class OnGpu:
         self._pool = torch.cuda.graph_pool_handle() if graphs else None
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
-        """See `Staging`. Does not wait for the copy."""
+        """Begin to copy the observations to the device, and return their place there."""
         array = torch.from_numpy(observations)
         if group not in self._places:
             self._places[group] = torch.empty_like(array, pin_memory=True), torch.empty_like(array, device=self._device)
         # The copy before has ended: the actions that were chosen by it have come down since.
-        locked, shown = self._places[group]
+        locked, on_device = self._places[group]
         locked.copy_(array)
-        return shown.copy_(locked, non_blocking=True)
+        return on_device.copy_(locked, non_blocking=True)
 
     def work(self, turn: int, choose: Callable[[], object]) -> None:
-        """See `Staging`."""
+        """Queue the turn's work, and the copy of its actions to the host."""
         if self._captures and turn not in self._graphs:
             self._graphs[turn] = CudaGraph(choose, pool=self._pool)
         (self._graphs[turn].replay if self._captures else choose)()
@@ -84,6 +88,6 @@ class OnGpu:
             self._events[turn].record()
 
     def down(self, turn: int) -> Array:
-        """See `Staging`."""
+        """Wait for the turn's actions, and return them."""
         self._events[turn].synchronize()
         return self._landed[turn].numpy()

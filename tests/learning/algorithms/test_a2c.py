@@ -18,7 +18,7 @@ from policies import atari, mlp
 from rollouts import rollout_of
 
 from gala_mpi import _learning
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators, Simulators
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
 from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
@@ -130,7 +130,7 @@ def plain_update(policy: Policy, optimizer: torch.optim.Optimizer, tape: Remembe
 
 def cut_short() -> Simulators:
     """CartPole in games of at most 20 steps: some fall, some are cut."""
-    return Simulators(
+    return RankSimulators(
         gymnasium.make_vec(
             "CartPole-v1",
             num_envs=2,

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from commands import run_export
 from learners import make_algorithm
 from meta_gpu import DEVICE, meta_gpu
 
@@ -18,7 +19,6 @@ from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.export import command as export
 from gala_mpi.learning.algorithms.base import Loop, Peers
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
@@ -190,7 +190,7 @@ def test_it_learns_on_two_ranks_resumes_evaluates_and_exports(name, one_mpi, tmp
     assert (stopped.facts.update, resumed.facts.update, last.facts.update) == (50, 50, 150)
     assert any(all(np.array_equal(resumed.tensors[key], one[2].tensors[key]) for key in learned) for one in ranks)
     assert all(np.array_equal(last.tensors[key], other.tensors[key]) for key in learned)
-    said = export.report([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
+    said = run_export([str(run), "--env", "untidy:Follow", "--out", str(tmp_path / "policy.pt2")])
     assert "gives actions" in said and ("gives values" in said) == (name not in {*EXAMPLES, *OFF_POLICY})
     found = find(read_run(run), name)
     assert page([found]) and (("scalars", "loss") in found.metrics) == (name in EXAMPLES)

@@ -10,14 +10,13 @@ import torch
 from gymnasium.spaces import Box, Discrete
 from learners import make_algorithm
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.learning.algorithms.ppo.heuristics import discount
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
-from gala_mpi.settings.files import load_preset
+from gala_mpi.settings.derive import for_ranks
 from gala_mpi.train.settings.defaults import for_spaces
 from gala_mpi.train.settings.resolve import resolve
-from gala_mpi.train.settings.scaling import for_ranks
 from gala_mpi.train.settings.surprises import unused
 
 
@@ -51,7 +50,7 @@ def default(shown=Tank.observation_space, **given):
 
 def started(config, **kind):
     made = gymnasium.vector.SyncVectorEnv([lambda: Tank(**kind)] * 16, autoreset_mode="SameStep")
-    return make_algorithm(config, Simulators(made))
+    return make_algorithm(config, RankSimulators(made))
 
 
 def mean_rewards(paid=(1, 0), **kind):
@@ -126,12 +125,6 @@ def test_the_kl_penalty_pulls_back_where_the_clip_has_no_gradient(penalty, expec
     samples = Samples(log_ratios, log_ratios.detach().sign(), torch.zeros(2), torch.zeros(2), torch.ones(2))
     total_loss(samples, Coefficients(0.2, 0.5, 0.0, penalty, 0.0))[0].backward()
     assert log_ratios.grad.tolist() == pytest.approx(expected)
-
-
-def test_a_rate_and_a_discount_in_an_edited_configuration_hold_as_flags_do():
-    base = load_preset("ppo")
-    found = resolve({}, replace(base, learner=replace(base.learner, learning_rate=3e-4, gamma=0.999))).settings.values
-    assert (found["critic_rate_factor"], found["gamma_warmup"]) == (1, 0)
 
 
 def test_unscaled_actions_have_a_penalty_only_on_request():

@@ -24,12 +24,12 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Saved
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
-from gala_mpi.learning.algorithms.model_based.gradients import Autograd
+from gala_mpi.learning.algorithms.model_based.gradients import ModelAutograd
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
 from gala_mpi.learning.algorithms.model_based.regression import ridge
-from gala_mpi.learning.algorithms.model_based.world import features_of
-from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.learning.algorithms.model_based.world import step_features
+from gala_mpi.learning.algorithms.off_policy.replay import ReplayBuffer
 from gala_mpi.train.callbacks.builtin import ProgressDisplay
 
 
@@ -37,7 +37,7 @@ from gala_mpi.train.callbacks.builtin import ProgressDisplay
 def judged(fit, rows):
     """The simple model's rewards in the environment's unit, and its probabilities of a termination."""
     steps = experience_of(rows, fit.experience.units)
-    rewards, endings = fit.reward.with_flexibility(0).of(features_of(steps.windows, steps.actions, steps.changes))
+    rewards, endings = fit.reward.with_flexibility(0).of(step_features(steps.windows, steps.actions, steps.changes))
     return rewards.numpy() * steps.units.reward, endings.numpy()
 
 
@@ -93,7 +93,7 @@ def test_a_gradient_that_outgrows_float32_is_dropped(slope, is_kept):
         weight=weight, bias=torch.zeros(2), gains=torch.zeros(2), ratios=torch.ones(2)
     )
     actor = Actor(Network.smooth([2, 4, 2], torch.Generator().manual_seed(0)), torch.ones(2), torch.zeros(2), 5.0)
-    assert np.isfinite(imagination.differentiate(actor, Autograd(), np.random.default_rng(0)))
+    assert np.isfinite(imagination.differentiate(actor, ModelAutograd(), np.random.default_rng(0)))
     assert actor.network.grad.isfinite().all() and actor.network.grad.any() == is_kept
 
 
@@ -174,7 +174,7 @@ def test_paths_follow_trajectories_through_a_full_replay():
     rows["step"], rows["trajectory"] = np.divmod(np.arange(100), 2)
     rows["observation"][:, 0] = np.arange(100)
     rows["truncated"][[3, 90]] = True
-    replay = Replay(ROW, 70)
+    replay = ReplayBuffer(ROW, 70)
     replay.pin(rows[:10])
     replay.add(rows[10:50])
     replay.add(rows[50:])
@@ -281,7 +281,7 @@ def test_a_refusal_names_the_algorithm_to_use(given, words):
 def test_the_progress_line_keeps_the_reward_from_before_the_first_gradient_step():
     algorithm, _ = started(learning_starts=8)
     position = SimpleNamespace()
-    progress = ProgressDisplay(SimpleNamespace(position=position, parts=SimpleNamespace(run_table=None)))
+    progress = ProgressDisplay(None, None, position, 1)
     rewards = []
     for update in train(algorithm, 12):
         position.metrics = update.metrics

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from commands import run_export
 from model_based_learners import Tank
 
 import gala_mpi
 from gala_analysis.report.findings import find
 from gala_analysis.report.model import trusts
 from gala_analysis.runs import read_run
-from gala_mpi.export import command as export
 from gala_mpi.runs.prediction import read_prediction
 from gala_mpi.runs.run_folder import run_id_of
 
@@ -50,5 +50,5 @@ def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mp
         assert read_prediction(tmp_path / run, run_id_of(tmp_path / run)).courses[-1].name == "reward"
     for kind in ("c", "pt2"):
         out = tmp_path / f"policy.{kind}"
-        export.report([str(tmp_path / "first"), "--env", "model_based_learners:Tank", "--out", str(out)])
+        run_export([str(tmp_path / "first"), "--env", "model_based_learners:Tank", "--out", str(out)])
         assert out.stat().st_size

@@ -9,7 +9,7 @@ from model_based_inputs import LAYOUTS, SEEDS, Random, assert_agree
 from torch import nn
 
 from gala_mpi.control.history import HistoryLayout
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Fused
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelKernels
 from gala_mpi.learning.algorithms.model_based.losses import Outcomes, Stretches
 
 HIDDEN = st.lists(st.integers(1, 70), min_size=1, max_size=3)
@@ -55,8 +55,8 @@ def test_the_policys_gradient_under_a_mismatch(seed, layout, hidden, steps, term
     # As in a fit, no ratio is near 0.
     plant = plant._replace(ratios=plant.ratios + 0.05)
     starts = random.starts(steps)
-    parts = plant, random.reward(0.7, terminates), actor, random.objective(), starts, random.mismatch(starts)
-    assert_agree("of_policy", actor.network, *parts)
+    parts = plant, random.reward(0.7, terminates), actor, random.objective(), starts
+    assert_agree("of_policy", actor.network, *parts, mismatch=random.mismatch(starts))
 
 
 @examples
@@ -81,10 +81,10 @@ def test_the_kernel_refuses_parts_that_do_not_fit():
         parts = parts_of(random)
         parts[index] = misfit
         with pytest.raises(ValueError, match=r"expected|do not fit"):
-            Fused().of_policy(*parts)
+            ModelKernels().of_policy(*parts)
     with pytest.raises(ValueError, match="whole steps"):
-        Fused().of_policy(*parts_of(random)[:4], random.starts(0))
+        ModelKernels().of_policy(*parts_of(random)[:4], random.starts(0))
     mismatch = random.mismatch(random.starts(2))
     for name, values in mismatch._asdict().items():
         with pytest.raises(ValueError, match=name):
-            Fused().of_policy(*parts_of(random), mismatch._replace(**{name: values[1:]}))
+            ModelKernels().of_policy(*parts_of(random), mismatch=mismatch._replace(**{name: values[1:]}))

@@ -50,7 +50,7 @@ def drawn(starts, swings=(1.0,) * 20, lost=0):
     rows = rows[lost:]
     successors = successors[lost:] - lost
     experience = Experience(rows, successors, Units.of(rows, LAYOUT), ACTIONS, 4)
-    mismatches = Mismatches(experience, rows, successors, WINDOWS, ACTIONS, LAYOUT)
+    mismatches = Mismatches(experience, rows, successors, observations=WINDOWS, actions=ACTIONS, layout=LAYOUT)
     return mismatches.draw(torch.tensor(starts), 4, np.random.default_rng(0)), experience
 
 
@@ -81,7 +81,7 @@ def test_the_policy_and_the_plant_get_what_they_get_under_stress(start):
     seen = []
     played = []
     reward = SimpleNamespace(of=of, extra=torch.zeros_like, highest=0)
-    policy_loss(plant, reward, SimpleNamespace(means=means), random.objective(), starts, mismatch)
+    policy_loss(plant, reward, SimpleNamespace(means=means), random.objective(), starts, mismatch=mismatch)
 
     arriving = actuators_of(mismatch)
     if start:
@@ -143,7 +143,7 @@ def test_noise_is_a_share_of_the_recent_deviation_and_spares_counters_and_bounds
 def test_only_the_rollouts_of_a_run_are_disturbed():
     def run(**given):
         algorithm, _ = started(learning_starts=20, replay_ratio=0.1, **given)
-        algorithm._gradients.of_policy = lambda *parts: mismatches.append(parts[-1]) or 0.0
+        algorithm._gradients.of_policy = lambda *parts, mismatch: mismatches.append(mismatch) or 0.0
         train(algorithm, 40)
         return algorithm.replay.newest(40)[0][:20].tobytes()
 

@@ -15,7 +15,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier, Loop, Saved
-from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, Replay
+from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, ReplayBuffer
 from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
 from gala_mpi.learning.algorithms.sac.learner import SAC
 from gala_mpi.learning.policies.distributions import SquashedGaussian
@@ -44,7 +44,7 @@ def test_the_density_of_actions_is_that_of_their_samples():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
-    rng, rows, replay = np.random.default_rng(seed), np.zeros(300, ROW), Replay(ROW, 70)
+    rng, rows, replay = np.random.default_rng(seed), np.zeros(300, ROW), ReplayBuffer(ROW, 70)
     rows["trajectory"], rows["reward"] = rng.choice(3, 300, p=[0.7, 0.28, 0.02]), rng.random(300)
     for own in rows["trajectory"] == np.arange(3)[:, None]:
         rows["step"][own] = np.cumsum(1 + (rng.random(own.sum()) < 0.1))
@@ -101,7 +101,7 @@ def test_the_temperature_stays_bounded_if_the_target_entropy_is_out_of_reach(mon
 
 
 def test_earlier_data_takes_at_most_half_of_a_batch():
-    replay, rng = Replay(ROW, 3000), np.random.default_rng(0)
+    replay, rng = ReplayBuffer(ROW, 3000), np.random.default_rng(0)
     replay.pin(np.zeros(1000, ROW))
     assert replay.draw(rng, (1000,)).max() < 1000
     replay.add(np.zeros(FEW_NEW_ROWS, ROW))

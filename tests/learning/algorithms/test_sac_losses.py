@@ -9,7 +9,7 @@ from sac_learners import started
 
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
 from gala_mpi.learning.algorithms.sac import losses
-from gala_mpi.learning.algorithms.sac.gradients import Autograd, Fused
+from gala_mpi.learning.algorithms.sac.gradients import SACAutograd, SACKernel
 
 WEIGHTS = losses.Weights(
     temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6, action_penalty=4
@@ -56,7 +56,9 @@ def differentiate():
 
 def assert_agreement(differentiate):
     advice = "src/learning/sac.c and sac/losses.py differ; change both"
-    np.testing.assert_allclose(differentiate(Fused), differentiate(Autograd), rtol=1e-4, atol=1e-5, err_msg=advice)
+    np.testing.assert_allclose(
+        differentiate(SACKernel), differentiate(SACAutograd), rtol=1e-4, atol=1e-5, err_msg=advice
+    )
 
 
 def test_the_kernel_agrees_with_the_python_losses(differentiate):
@@ -75,8 +77,8 @@ def test_an_edit_of_a_term_ends_that_agreement(differentiate, monkeypatch, name,
 
 
 def test_the_kernel_serves_only_the_built_in_networks():
-    assert started()[0].engine == Fused.name
-    assert started(activation="tanh")[0].engine == Autograd.name
+    assert started()[0].engine == SACKernel.name
+    assert started(activation="tanh")[0].engine == SACAutograd.name
 
 
 @pytest.mark.parametrize(("switch", "has_effect"), [("0", False), ("1", True)])

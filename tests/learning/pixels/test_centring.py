@@ -17,7 +17,7 @@ from gala_mpi.cli.train import parse
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import algorithm_class
-from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, means_of, rollout_weight
+from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, count_means, rollout_weight
 from gala_mpi.learning.pixels.tape import WEIGHTED
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
@@ -62,7 +62,7 @@ def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: s
         layer.register_forward_pre_hook(partial(lambda mean, _, given: given[0] - mean, mean))
     before = policy(shown)[1]
     torch.testing.assert_close(plain(shown)[1], before, atol=1e-5, rtol=0)
-    centring = Centring(policy, np.zeros((3, means_of(CONFIG, policy))), NEWEST)
+    centring = Centring(policy, np.zeros((3, count_means(CONFIG, policy))), NEWEST)
     centring.observe(inputs_of(policy, shown))
     for one in (policy, plain):
         loss(one, shown).backward()
@@ -78,7 +78,7 @@ def test_the_step_is_that_of_layers_that_take_the_mean_off_their_inputs(space: s
 
 def test_means_begin_with_the_first_rollout_follow_later_ones_and_stay_finite() -> None:
     policy = made(NUMBERS)
-    moments = np.zeros((3, means_of(CONFIG, policy)))
+    moments = np.zeros((3, count_means(CONFIG, policy)))
     centring = Centring(policy, moments, NEWEST)
     for value, mean in ((2.0, 2), (3.0, 2 + NEWEST), (torch.nan, 2 + NEWEST), (torch.inf, 2 + NEWEST)):
         centring.observe({layer: torch.full((3, layer.in_features), value) for layer in layers(policy)})
@@ -121,7 +121,7 @@ def test_a_learner_centres_by_what_its_layers_saw_and_tells_how_far_the_paramete
     """The bound on the distance between ranks goes by that norm."""
     replace_graphs(monkeypatch)
     policy, simulators = made(NUMBERS), make_simulators(EnvironmentConfig("CartPole-v1", simulators=4), 1)
-    moments = np.zeros((3, means_of(CONFIG, policy)))
+    moments = np.zeros((3, count_means(CONFIG, policy)))
     learner = make_learner(simulators, policy, CONFIG, 0.01, graphs=graphs, statistics=moments)
     flat = learner.flat
     first = torch.from_numpy(simulators.reset(1).copy())

@@ -9,7 +9,7 @@ from gymnasium import spaces
 from gymnasium.wrappers import FilterObservation
 from robots import Robot
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
@@ -130,14 +130,14 @@ def test_a_policy_that_plays_sees_what_it_saw_as_it_learned(dtype: type) -> None
 def test_numbers_beside_an_image_are_normalised_and_the_image_is_not() -> None:
     """In training, and by a policy that normalises for itself."""
     config = LearnerConfig(normalise_observations=True)
-    raw, shown = (Simulators(SerialVectorEnv([Robot] * 8)) for _ in range(2))
+    raw, shown = (RankSimulators(SerialVectorEnv([Robot] * 8)) for _ in range(2))
     shown = normalised(shown, config)
     given, seen = raw.reset(1), shown.reset(1)
     assert moments_of(shown).shape == (3, 2) and np.array_equal(seen[:, :-2], given[:, :-2])
     joints = given[:, -2:].astype(np.float64)
     np.testing.assert_allclose(seen[:, -2:], (joints - joints.mean(0)) / joints.std(0), rtol=1e-5)
     assert np.array_equal(NormalisedInputs(raw.observations, moments_of(shown)).of(torch.from_numpy(given)), seen)
-    camera = Simulators(SerialVectorEnv([lambda: FilterObservation(Robot(), ["camera"])]))
+    camera = RankSimulators(SerialVectorEnv([lambda: FilterObservation(Robot(), ["camera"])]))
     with pytest.raises(ConfigError, match=r"^--normalise-observations: .* only images; .* --image-scale"):
         normalised(camera, config)
 

@@ -31,7 +31,7 @@ def earn(normaliser, rewards, last=False, terminated=False):
     rewards = np.float32(rewards)
     ended, cut = np.full(len(rewards), terminated), np.full(len(rewards), last and not terminated)
     valid = np.ones(len(rewards), bool)
-    return normaliser.rewards_of(Step(np.zeros((len(rewards), 2)), rewards, ended, cut, valid, ended | cut, None))
+    return normaliser.learning_rewards(Step(np.zeros((len(rewards), 2)), rewards, ended, cut, valid, ended | cut, None))
 
 
 def play(normaliser, simulators, added, steps=1000, seed=0):

@@ -22,7 +22,7 @@ def learned_from(rewards, terminated, gamma=0.99, counted=None):
         )
         for t, row in enumerate(rewards)
     ]
-    return np.array([normaliser.rewards_of(step, counted=counted) for step in steps])
+    return np.array([normaliser.learning_rewards(step, counted=counted) for step in steps])
 
 
 @pytest.mark.parametrize("one_step", [False, True])
@@ -70,7 +70,7 @@ def test_until_rewards_differ_unusual_observations_earn_more():
     normaliser, no = Normaliser(4, (2,), 0.99, observations=True, rewards=True, centre=True), np.zeros(4, bool)
     seen = normaliser.observe(np.array([[0, 7], [1, 7], [-1, 7], [9, 7.0]]))
     step = SimpleNamespace(rewards=-np.ones(4), terminated=no, truncated=no, valid=~no, observations=seen)
-    assert np.sign(normaliser.rewards_of(step)).tolist() == [-1, -1, -1, 1]
+    assert np.sign(normaliser.learning_rewards(step)).tolist() == [-1, -1, -1, 1]
 
 
 @pytest.mark.parametrize("gamma", [0.0, 0.9, 1.0])

@@ -13,8 +13,9 @@ from rollouts import rollout_of
 from scripted import vector
 from scripted_episodes import LIVES, MODES, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.environments import Episode, RankSimulators
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.rows import LearningRules
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.policies.inputs import Inputs
 from gala_mpi.learning.policies.networks import Policy
@@ -130,7 +131,7 @@ class Watched(Policy):
 
 
 def collector(policy: Policy, mode: AutoresetMode, steps: int) -> Collector:
-    simulators = Simulators(vector(mode, TERMINATES, TRUNCATES))
+    simulators = RankSimulators(vector(mode, TERMINATES, TRUNCATES))
     return Collector(simulators, policy, steps, 1, torch.Generator().manual_seed(2))
 
 
@@ -190,7 +191,7 @@ def test_actions_follow_the_policys_probabilities() -> None:
         policy.heads[0][-1].weight.zero_()
         policy.heads[0][-1].bias.copy_(torch.log(torch.tensor([0.7, 0.2, 0.1])))
     env = vector(AutoresetMode.SAME_STEP, TERMINATES)
-    collects = Collector(Simulators(env), policy, 4000, 1, torch.Generator().manual_seed(3))
+    collects = Collector(RankSimulators(env), policy, 4000, 1, torch.Generator().manual_seed(3))
     collects.collect()
     shares = np.bincount(env.envs[0].unwrapped.actions, minlength=3) / 4000
     # Five standard errors of a share of 0.7 among 4000.
@@ -199,7 +200,9 @@ def test_actions_follow_the_policys_probabilities() -> None:
 
 @MODES
 def test_no_return_that_is_learned_from_holds_what_a_row_that_is_not_valid_gave(mode: AutoresetMode) -> None:
-    simulators = Simulators(vector(mode, LIVES, TERMINATES, TRUNCATES), episodic_life=True, fire_after_life=True)
+    simulators = RankSimulators(
+        vector(mode, LIVES, TERMINATES, TRUNCATES), rules=LearningRules(episodic_life=True, fire_after_life=True)
+    )
     rollout = Collector(simulators, Watched(), 9, 1, torch.Generator().manual_seed(2)).collect()
     assert (~rollout.valid).any(0)[0] and (mode is AutoresetMode.SAME_STEP or (~rollout.valid).any(0).all())
     before = n_step_returns(rollout, 0.9)

@@ -14,7 +14,7 @@ from gala_mpi.learning.algorithms.descent import norms
 from gala_mpi.learning.algorithms.on_policy.algorithm import Losses, OnPolicy, explained_variance
 from gala_mpi.learning.algorithms.on_policy.returns import returns_of
 from gala_mpi.learning.algorithms.schedule import scheduled
-from gala_mpi.learning.pixels.gradient_centring import Centring, means_of, rollout_weight
+from gala_mpi.learning.pixels.gradient_centring import Centring, count_means, rollout_weight
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.cuda_graph import CudaGraph
 from gala_mpi.learning.rollout.engine import UNCLIPPED, Minibatch, Terms
@@ -33,7 +33,7 @@ class A2C(OnPolicy):
 
     @classmethod
     def count_statistics(cls, config: TrainConfig, actor: Policy) -> int:
-        return means_of(config.learner, actor)
+        return count_means(config.learner, actor)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -1,4 +1,4 @@
-"""The simple part of the reward's model, in the form in which control engineers write their costs. Local.
+"""The simple part of the reward's model, in the form in which control engineers write their costs.
 
 That is a sum of squares and absolute values of *terms*: the next sensors, the actions, their moves, and a few
 differences of two sensors, such as a temperature and its set point. A term's *corner* is where it is 0 in the
@@ -15,21 +15,21 @@ import torch
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.regression import logistic, ridge
-from gala_mpi.learning.algorithms.model_based.world import Curves, Plant
+from gala_mpi.learning.algorithms.model_based.world import CostCurves, Dynamics
 
 Regression = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]
 
 # A difference must explain this share of the variance that the other terms leave.
 LEAST_EXPLAINED = 0.1
-# Differences are judged on about so many steps, and only among so many sensors: the search grows with their square.
+# Differences are judged on about this many steps, and only among this many sensors: the search grows with their square.
 SCREENED_ROWS = 500
 MOST_SCREENED_SENSORS = 40
-# A reward within so many deviations of the best one is as good.
+# A reward within this many deviations of the best one is as good.
 LEAST_SHORTFALL = 1e-3
-TINY = 1e-6
+ROUNDING_SHARE = 1e-6
 
 
-def choose_terms(experience: Experience, plant: Plant, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def choose_terms(experience: Experience, plant: Dynamics, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the matrix (K, F) that makes the terms of `features` (n, F), and their corners (K,). Sensors are first."""
     layout = plant.layout
     sizes = [layout.size, layout.action_size, layout.observation_size]
@@ -66,7 +66,7 @@ def _most_telling(known: torch.Tensor, distances: torch.Tensor, rewards: torch.T
     columns = torch.cat([distances, distances.square(), rewards[:, None]], 1).double()
     basis, _ = torch.linalg.qr(torch.cat([known, torch.ones(len(known), 1)], 1).double())
     left = columns - basis @ (basis.T @ columns)
-    noise = TINY * columns.square().sum(0) + TINY
+    noise = ROUNDING_SHARE * columns.square().sum(0) + ROUNDING_SHARE
     chosen: list[int] = []
     for _ in range(HEURISTICS.most_differences):
         norms = (left.square().sum(0) + noise).sqrt()
@@ -94,7 +94,7 @@ def best_and_shortfall(experience: Experience) -> tuple[float, float]:
     return float(rewards.max()), float(shortfalls.median()) if len(shortfalls) else LEAST_SHORTFALL
 
 
-def fit_costs(terms: torch.Tensor, corners: torch.Tensor, experience: Experience) -> tuple[Curves, float]:
+def fit_costs(terms: torch.Tensor, corners: torch.Tensor, experience: Experience) -> tuple[CostCurves, float]:
     """Fit the rewards. Return concave curves, which promise nothing far from the data, and a termination's extra."""
     count = len(corners)
     columns = _shapes(terms, corners, experience.terminated)
@@ -106,18 +106,18 @@ def fit_costs(terms: torch.Tensor, corners: torch.Tensor, experience: Experience
         weight, bias = _concave(partial(ridge, spreads=spreads), columns, experience.rewards, slice(count, -1))
         expected = columns[:, :-1] @ weight[:-1] + bias
     slopes, curvatures, kinks = weight[:-1].chunk(3)
-    return Curves(slopes, curvatures, kinks, corners, bias), float(weight[-1])
+    return CostCurves(slopes, curvatures, kinks, corners, bias), float(weight[-1])
 
 
-def fit_hazard(terms: torch.Tensor, sensors: int, terminated: torch.Tensor) -> Curves:
+def fit_hazard(terms: torch.Tensor, sensors: int, terminated: torch.Tensor) -> CostCurves:
     """Fit the logit of a termination as convex parabolas in the next sensors alone, which no action can fool."""
     slopes, curvatures, zeros = torch.zeros(3, terms.shape[1])
     if not terminated.any():
-        return Curves(slopes, curvatures, zeros, zeros, 0.0)
+        return CostCurves(slopes, curvatures, zeros, zeros, 0.0)
     columns = torch.cat([terms[:, :sensors], terms[:, :sensors].square()], 1)
     weight, bias = _concave(logistic, columns, (~terminated).float(), slice(sensors, None))
     slopes[:sensors], curvatures[:sensors] = (-weight).chunk(2)
-    return Curves(slopes, curvatures, zeros, zeros, -bias)
+    return CostCurves(slopes, curvatures, zeros, zeros, -bias)
 
 
 def _concave(fit: Regression, columns: torch.Tensor, targets: torch.Tensor, bent: slice) -> tuple[torch.Tensor, float]:
@@ -127,8 +127,8 @@ def _concave(fit: Regression, columns: torch.Tensor, targets: torch.Tensor, bent
     is_used = torch.ones_like(is_bent)
     while True:
         weight = torch.zeros(columns.shape[1])
-        found, bias = fit(columns[:, is_used], targets[:, None])
-        weight[is_used] = found[0]
+        fitted, bias = fit(columns[:, is_used], targets[:, None])
+        weight[is_used] = fitted[0]
         is_convex = is_bent & (weight > 0)
         if not is_convex.any():
             return weight, float(bias)

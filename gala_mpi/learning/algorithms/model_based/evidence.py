@@ -1,4 +1,4 @@
-"""How well the model has predicted steps before it was fitted to them, and what follows from that. Local.
+"""How well the model has predicted steps before it was fitted to them, and what follows from that.
 
 Every transition is such a test once, so no data is set aside. Older tests fade.
 """
@@ -16,9 +16,9 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.model_based.experience import Experience
 from gala_mpi.learning.algorithms.model_based.fitting import known_changes
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
-from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
+from gala_mpi.learning.algorithms.model_based.world import Dynamics, RewardModel, step_features
 
-# A test predicts up to so many steps ahead, from up to so many starts.
+# A test predicts up to this many steps ahead, from up to this many starts.
 TESTED_STEPS = 12
 TESTED_STARTS = 64
 # One wild test counts for no more than this.
@@ -30,7 +30,7 @@ WEIGHT, SENSOR_ERROR, REWARD_ERROR, PREDICTED_REWARD, UNSEEN_REWARD = range(5)
 
 
 class Evidence:
-    """Fading sums over the tests: of the errors at each of `Heuristics.flexibilities`, and of the chosen model's."""
+    """Fading sums over the tests: of the errors at each of the `flexibilities`, and of the chosen model's."""
 
     def __init__(self) -> None:
         self.plant_errors = np.zeros(len(HEURISTICS.flexibilities))
@@ -44,7 +44,7 @@ class Evidence:
 
     @property
     def reward_flexibility(self) -> float:
-        """The same for the reward's network."""
+        """The share of the reward's network that has predicted best. The simplest model wins a tie."""
         return HEURISTICS.flexibilities[self.reward_errors.argmin()]
 
     @property
@@ -82,7 +82,7 @@ class Evidence:
         }
 
     @torch.no_grad()
-    def test(self, plant: Plant, reward: Reward, unseen: Experience) -> None:
+    def test(self, plant: Dynamics, reward: RewardModel, unseen: Experience) -> None:
         """Count how well a model predicts experience that it has not been fitted to, from the real actions alone."""
         starts = torch.arange(0, len(unseen), math.ceil(len(unseen) / TESTED_STARTS))
         paths = unseen.paths[:TESTED_STEPS, starts]
@@ -91,13 +91,13 @@ class Evidence:
         windows, changes = _predictions(plant, unseen.windows[starts], actions)
         plant_errors = _sensor_errors(changes, unseen.changes[paths], is_real & ~unseen.terminated[paths])
 
-        features = features_of(unseen.windows, unseen.actions, known_changes(unseen, plant))
+        features = step_features(unseen.windows, unseen.actions, known_changes(unseen, plant))
         rewards = unseen.rewards - reward.extra(reward.of(features)[0]) * unseen.terminated
         candidates = [reward.with_flexibility(share).of(features)[0] for share in HEURISTICS.flexibilities]
         reward_errors = (torch.stack(candidates) - rewards).abs().mean(1)
 
         chosen = int(self.plant_errors.argmin())
-        imagined = features_of(windows[:, chosen], actions, changes[:, chosen])
+        imagined = step_features(windows[:, chosen], actions, changes[:, chosen])
         predicted = reward.with_flexibility(self.reward_flexibility).of(imagined)[0][is_real]
         real = rewards[paths][is_real]
         reward_error = (predicted - real).abs().mean().clamp(max=LARGEST_ERROR)
@@ -119,13 +119,13 @@ def _sensor_errors(predicted: torch.Tensor, real: torch.Tensor, is_known: torch.
     return errors.clamp(max=LARGEST_ERROR)
 
 
-def _predictions(plant: Plant, starts: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Play real actions (T, N, A) at each of K flexibilities. Return windows (T, K, N, W) and changes (T, K, N, D)."""
+def _predictions(plant: Dynamics, starts: torch.Tensor, actions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Apply real actions (T, N, A) at K flexibilities. Return windows (T, K, N, W) and changes (T, K, N, D)."""
     shares = torch.tensor(HEURISTICS.flexibilities)
     candidates = plant.with_flexibility(shares[:, None, None])
     windows = [starts.expand(len(shares), -1, -1)]
     changes = []
-    for taken in actions[:, None].expand(-1, len(shares), -1, -1):
-        changes.append(candidates.change(windows[-1], taken))
-        windows.append(candidates.shift(windows[-1], taken, changes[-1]))
+    for applied in actions[:, None].expand(-1, len(shares), -1, -1):
+        changes.append(candidates.change(windows[-1], applied))
+        windows.append(candidates.shift(windows[-1], applied, changes[-1]))
     return torch.stack(windows[:-1]), torch.stack(changes)

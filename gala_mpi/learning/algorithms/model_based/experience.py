@@ -1,4 +1,4 @@
-"""Replayed transitions in the model's units, with the paths that link them. Local.
+"""Replayed transitions in the model's units, with the paths that link them.
 
 There are n transitions, D sensors and A actuators, and a window has W numbers.
 """

@@ -1,4 +1,4 @@
-"""Fits a rank's model to its experience: the simple parts at once, and the networks step by step. Local."""
+"""Fits a rank's model to its experience: the simple parts at once, and the networks step by step."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.algorithms.descent import Descent
 from gala_mpi.learning.algorithms.model_based.costs import best_and_shortfall, choose_terms, fit_costs, fit_hazard
 from gala_mpi.learning.algorithms.model_based.experience import Experience, tensor
-from gala_mpi.learning.algorithms.model_based.formula import Formula
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
+from gala_mpi.learning.algorithms.model_based.formula import RewardFormula
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelAutograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Outcomes, Stretches
 from gala_mpi.learning.algorithms.model_based.networks import Network
 from gala_mpi.learning.algorithms.model_based.regression import ridge
-from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
+from gala_mpi.learning.algorithms.model_based.world import Dynamics, RewardModel, step_features
 from gala_mpi.learning.algorithms.optimisers import Adam
 from gala_mpi.settings import LearnerConfig
 
@@ -55,11 +55,11 @@ class Networks:
 class Fit:
     """The `plant` and the `reward` that fit this `experience`, with the whole of their networks."""
 
-    def __init__(self, experience: Experience, networks: Networks, formula: Formula | None = None) -> None:
+    def __init__(self, experience: Experience, networks: Networks, formula: RewardFormula | None = None) -> None:
         self.experience = experience
         self._networks = networks
         self.plant = _fit_plant(experience, networks)
-        features = features_of(experience.windows, experience.actions, known_changes(experience, self.plant))
+        features = step_features(experience.windows, experience.actions, known_changes(experience, self.plant))
         unexplained = formula.rest(experience, features) if formula else experience
         self.reward, corrections = _fit_reward(unexplained, self.plant, features, networks.reward.network)
         if formula:
@@ -71,7 +71,7 @@ class Fit:
         # Errors add up like a random walk.
         self._weights = is_known / torch.arange(1, len(self._paths) + 1).sqrt()[:, None]
 
-    def train(self, gradients: Autograd, generator: np.random.Generator, rate: float) -> None:
+    def train(self, gradients: ModelAutograd, generator: np.random.Generator, rate: float) -> None:
         """Take a gradient step of both networks."""
         experience = self.experience
         starts = torch.from_numpy(generator.integers(len(experience), size=ROWS))
@@ -85,7 +85,7 @@ class Fit:
 
 
 @torch.no_grad()
-def known_changes(experience: Experience, plant: Plant) -> torch.Tensor:
+def known_changes(experience: Experience, plant: Dynamics) -> torch.Tensor:
     """Return the sensors' changes (n, D). At a termination the model's stand in, as the real ones may be junk."""
     changes = experience.changes.clone()
     ended = experience.terminated
@@ -93,7 +93,7 @@ def known_changes(experience: Experience, plant: Plant) -> torch.Tensor:
     return changes
 
 
-def _fit_plant(experience: Experience, networks: Networks) -> Plant:
+def _fit_plant(experience: Experience, networks: Networks) -> Dynamics:
     ordinary = ~experience.terminated
     inputs = torch.cat([experience.windows, experience.actions], 1)[ordinary]
     changes = experience.changes[ordinary]
@@ -102,12 +102,12 @@ def _fit_plant(experience: Experience, networks: Networks) -> Plant:
     gains = _gains(changes - inputs @ weight.T - bias) * changes.any(0)
     units = experience.units
     ratios = tensor(units.change / units.scales[networks.layout.observation_columns])
-    return Plant(networks.layout, networks.plant.network, weight, bias, gains, ratios)
+    return Dynamics(networks.layout, networks.plant.network, weight, bias, gains, ratios)
 
 
 def _fit_reward(
-    experience: Experience, plant: Plant, features: torch.Tensor, network: Network
-) -> tuple[Reward, torch.Tensor]:
+    experience: Experience, plant: Dynamics, features: torch.Tensor, network: Network
+) -> tuple[RewardModel, torch.Tensor]:
     """Return the model, and the corrections (n,) that its network should give."""
     terminated = experience.terminated
     mixing, corners = choose_terms(experience, plant, features)
@@ -118,7 +118,7 @@ def _fit_reward(
     residuals = rewards - simple.of(terms)
     gain = float(_gains(residuals))
     highest = float(rewards.max()) + _headroom(experience)
-    return Reward(network, mixing, simple, hazard, gain, highest, final, bool(terminated.any())), residuals / gain
+    return RewardModel(network, mixing, simple, hazard, gain, highest, final, bool(terminated.any())), residuals / gain
 
 
 def _headroom(experience: Experience) -> float:

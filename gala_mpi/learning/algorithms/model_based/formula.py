@@ -1,4 +1,4 @@
-"""The reward's formula in the model, where the environment knows one, and while stored rewards agree with it. Local.
+"""The reward's formula in the model, where the environment knows one, and while stored rewards agree with it.
 
 There are n transitions.
 """
@@ -16,21 +16,21 @@ from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.reward_terms import KnownReward, Sensor, Term, leaves
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
-from gala_mpi.learning.algorithms.model_based.program import Program, compile_term
-from gala_mpi.learning.algorithms.model_based.world import Reward
+from gala_mpi.learning.algorithms.model_based.program import RewardProgram, compile_term
+from gala_mpi.learning.algorithms.model_based.world import RewardModel
 
 # Windows may be rounded to float32, so a reward may be missed by this share of their deviation, plus this of its size.
 TOLERANCE = 0.02
 ROUNDING = 1e-5
 
 
-class Formula(NamedTuple):
+class RewardFormula(NamedTuple):
     """The `program` of the whole reward or of some summands, in the units of one `Experience`.
 
     The plant has `failed` (n,) in some steps, which earn `failure_reward` on average instead.
     """
 
-    program: Program
+    program: RewardProgram
     is_whole: bool
     failed: torch.Tensor
     failure_reward: float
@@ -44,7 +44,7 @@ class Formula(NamedTuple):
             rest.rewards = torch.where(self.failed, left[~self.failed].median(), left)
         return rest
 
-    def completed(self, of_rest: Reward, experience: Experience, headroom: float) -> Reward:
+    def completed(self, of_rest: RewardModel, experience: Experience, headroom: float) -> RewardModel:
         """Return the model of the whole reward. It may exceed the best real one by `headroom`."""
         ordinary = experience.rewards - of_rest.final * experience.terminated
         lowest, highest = ordinary[~self.failed].aminmax()
@@ -69,8 +69,8 @@ class FormulaGuard:
         self._actions = actions
         self._warn = warn
 
-    def formula_for(self, rows: Array, successors: Array, units: Units) -> Formula | None:
-        """Return the formula for transitions (n,), with the `successors` of `Replay.newest`, if it may be used."""
+    def formula_for(self, rows: Array, successors: Array, units: Units) -> RewardFormula | None:
+        """Return the formula for transitions (n,) with these `successors`, if it may be used."""
         known = self._known
         if known is None or known.term is None:
             return None
@@ -87,7 +87,7 @@ class FormulaGuard:
             return None
         program = compile_term(known.term, self._layout, self._actions, units)
         failure_reward = float(rows["reward"][failed].mean()) if failed.any() else 0.0
-        return Formula(program, is_whole, torch.from_numpy(failed), failure_reward / units.reward)
+        return RewardFormula(program, is_whole, torch.from_numpy(failed), failure_reward / units.reward)
 
     def relabel(self, rows: Array) -> None:
         """Give another run's transitions (n,) a whole formula's rewards. A termination may be a failure, and stays."""
@@ -128,11 +128,11 @@ def _steps_back(term: Term) -> int:
 
 
 def _has_predecessors(successors: Array, count: int) -> Array:
-    """Return whether each transition (n,) directly follows so many others."""
+    """Return whether each transition (n,) directly follows `count` others."""
     continues = successors != np.arange(len(successors))
-    found = np.ones(len(successors), np.bool_)
+    follows = np.ones(len(successors), np.bool_)
     for _ in range(count):
-        reached = successors[found & continues]
-        found[:] = False
-        found[reached] = True
-    return found
+        reached = successors[follows & continues]
+        follows[:] = False
+        follows[reached] = True
+    return follows

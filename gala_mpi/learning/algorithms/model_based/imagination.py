@@ -1,4 +1,4 @@
-"""Where the policy learns: in as much of a fit as the evidence supports, with the caution that it asks for. Local."""
+"""Where the policy learns: in as much of a fit as the evidence supports, with the caution that it asks for."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import torch
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, known_changes
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, Autograd
+from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelAutograd
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatches
 from gala_mpi.learning.algorithms.model_based.networks import Actor
-from gala_mpi.learning.algorithms.model_based.world import Reward
+from gala_mpi.learning.algorithms.model_based.world import RewardModel
 
 # Straying begins this share of the sensors' range beyond it.
 MARGIN = 0.1
@@ -27,7 +27,10 @@ TINY = 1e-9
 
 
 class Imagination:
-    """Plays a policy in the model, from real windows and with the model's real errors as disturbances."""
+    """Runs a policy in as much of a fit as the evidence supports, with the caution that it asks for.
+
+    Rollouts begin at real windows, and have the model's real errors as disturbances.
+    """
 
     @torch.no_grad()
     def __init__(self, fit: Fit, evidence: Evidence, gamma: float, mismatches: Mismatches | None = None) -> None:
@@ -56,7 +59,7 @@ class Imagination:
             evenness=HEURISTICS.evenness,
         )
 
-    def differentiate(self, actor: Actor, gradients: Autograd, generator: np.random.Generator) -> float:
+    def differentiate(self, actor: Actor, gradients: ModelAutograd, generator: np.random.Generator) -> float:
         """Write the actor's gradient for ROWS rollouts, and return its loss."""
         experience = self._experience
         starts = experience.draw(generator, ROWS)
@@ -66,7 +69,7 @@ class Imagination:
         within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
         mismatch = self._mismatches.draw(starts, self._steps, generator) if self._mismatches else None
-        loss = gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch)
+        loss = gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch=mismatch)
         if math.isfinite(loss) and not actor.network.grad.isfinite().all():
             # Through a chaotic model a gradient can outgrow float32. It would have no meaningful direction anyway.
             actor.network.grad.zero_()
@@ -89,7 +92,7 @@ def _safe_range(experience: Experience, sensors: slice) -> tuple[torch.Tensor, t
     return lowest - margin, highest + margin
 
 
-def _peril(experience: Experience, sensors: slice, reward: Reward, gamma: float) -> float:
+def _peril(experience: Experience, sensors: slice, reward: RewardModel, gamma: float) -> float:
     """Return the slope of what terminations forfeit over the sensors' mean square, by least squares.
 
     It is 0 if a termination pays, or comes in usual states too, as a time limit does.

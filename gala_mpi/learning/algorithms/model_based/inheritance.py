@@ -1,4 +1,4 @@
-"""--init-from: the model keeps the transitions of the trained run, while they help it to predict this one's. Local.
+"""--init-from: the model keeps the transitions of the trained run, while they help it to predict this one's.
 
 A model's least squares and units follow from its data, so its networks alone would carry little. But the environment
 may differ. So each step of this run displaces an inherited one, and half of those are dropped whenever a model without
@@ -15,14 +15,19 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience
 from gala_mpi.learning.algorithms.model_based.fitting import Fit
-from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.learning.algorithms.off_policy.replay import ReplayBuffer
 
 
 class Inheritance:
-    """The transitions (n,) of the trained run, of which the newest are kept."""
+    """Keeps the transitions (n,) of the run of --init-from, while they help the model to predict this run's.
+
+    A model's least squares and units follow from its data, so its networks alone would carry little. But the
+    environment may differ. So each step of this run displaces the oldest inherited one, and half of those are dropped
+    whenever a model without them has predicted unseen steps better.
+    """
 
     def __init__(self, rows: Array) -> None:
-        replay = Replay(rows.dtype, len(rows))
+        replay = ReplayBuffer(rows.dtype, len(rows))
         replay.add(rows)
         self._rows, self._successors = replay.newest(len(rows))
         self._most = np.array([len(rows)])
@@ -34,11 +39,11 @@ class Inheritance:
         return {"inherited_transitions": self._most}
 
     def before(self, rows: Array, successors: Array) -> tuple[Array, Array]:
-        """Return the kept transitions followed by this run's, with their successors, as `Replay.newest` does."""
-        kept = max(min(int(self._most[0]), len(self._rows) - len(rows)), 0)
-        first = len(self._rows) - kept
+        """Return the kept transitions followed by this run's, with their successors, as `ReplayBuffer.newest` does."""
+        count = max(min(int(self._most[0]), len(self._rows) - len(rows)), 0)
+        first = len(self._rows) - count
         joined = np.concatenate([self._rows[first:], rows])
-        return joined, np.concatenate([self._successors[first:] - first, successors + kept])
+        return joined, np.concatenate([self._successors[first:] - first, successors + count])
 
     def judge(self, fit: Fit, evidence: Evidence, unseen: Experience) -> None:
         """Compare the model in use with the simple part of its rival, on steps that neither has seen."""

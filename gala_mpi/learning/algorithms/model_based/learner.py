@@ -1,4 +1,4 @@
-"""A rank of the model-based learner: when it tests and refits its model, and how it explores. Local."""
+"""A rank of the model-based learner: when it tests and refits its model, and how it explores."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gala_mpi.learning.algorithms.model_based.evidence import Evidence
 from gala_mpi.learning.algorithms.model_based.experience import Experience, Units, tensor
 from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
 from gala_mpi.learning.algorithms.model_based.formula import FormulaGuard
-from gala_mpi.learning.algorithms.model_based.gradients import Autograd, Fused
+from gala_mpi.learning.algorithms.model_based.gradients import ModelAutograd, ModelKernels
 from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 from gala_mpi.learning.algorithms.model_based.imagination import Imagination
 from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
@@ -37,12 +37,12 @@ from gala_mpi.settings.algorithms import spec_for
 
 # The time of a least-squares fit grows with the cube of the inputs.
 MOST_INPUTS = 2000
-# The model is fitted to so many of the newest transitions at most.
+# The model is fitted to this many of the newest transitions at most.
 MOST_ROWS = 10_000
-# It is tested and refitted once the run's own data has grown by this share, and by so many transitions.
+# It is tested and refitted once the run's own data has grown by this share, and by this many transitions.
 GROWTH = 0.08
 FEWEST_NEW_ROWS = 16
-# New networks take a step for each transition before the policy relies on them, up to so many.
+# New networks take a step for each transition before the policy relies on them, up to this many.
 MOST_FIRST_FITS = 2000
 # The learning rate of the model's networks at the start of the budget, and at its end.
 FIT_RATES = 3e-3, 6e-4
@@ -70,7 +70,7 @@ class ModelBased(OffPolicy):
 
     @classmethod
     def first_lines(cls, config: TrainConfig) -> list[str]:
-        known = kind_of(config.as_played().environment).known_reward()
+        known = kind_of(config.as_played().environment).describe().known_reward
         if known is None:
             return ["reward: learned from the observations and actions"]
         if not known.obstacle:
@@ -87,10 +87,10 @@ class ModelBased(OffPolicy):
         optimiser = OPTIMISERS[self.settings.optimiser](self._policy.data, self._policy.grad, self.settings)
         self.optimisers = {"actor": optimiser}
         self._descent = Descent(optimiser, self.settings.max_grad_norm)
-        self._gradients = Autograd() if autograd_requested() else Fused()
+        self._gradients = ModelAutograd() if autograd_requested() else ModelKernels()
         self.engine = self._gradients.name
 
-        known = kind_of(context.config.as_played().environment).known_reward()
+        known = kind_of(context.config.as_played().environment).describe().known_reward
         warn = partial(cast(Warnings, simulators.normaliser.warnings).once, "formula")
         self._guard = FormulaGuard(known, self._layout, simulators.actions, warn)
         self._evidence = Evidence()
@@ -117,8 +117,10 @@ class ModelBased(OffPolicy):
     @torch.no_grad()
     def explore(self, observations: Array) -> Array:
         """Add noise that is correlated in time to the policy's greedy actions."""
-        kept = HEURISTICS.noise_correlation
-        self._noise = kept * self._noise + math.sqrt(1 - kept**2) * self.generator.standard_normal(self._noise.shape)
+        correlation = HEURISTICS.noise_correlation
+        self._noise = correlation * self._noise + math.sqrt(1 - correlation**2) * self.generator.standard_normal(
+            self._noise.shape
+        )
         actor = self.context.model.actor
         outputs, _ = actor(torch.from_numpy(observations))
         actions: Array = actor.distribution.mode(outputs).numpy() + self._noise_size * self._noise
@@ -216,7 +218,14 @@ class ModelBased(OffPolicy):
         if not self.context.config.imagines_disturbances:
             return None
         simulators = self.simulators
-        return Mismatches(experience, rows, successors, simulators.observations, simulators.actions, self._layout)
+        return Mismatches(
+            experience,
+            rows,
+            successors,
+            observations=simulators.observations,
+            actions=simulators.actions,
+            layout=self._layout,
+        )
 
     def _actor_in(self, units: Units) -> Actor:
         """Return the policy for windows in these units. Its own statistics change with each step and each mix."""

@@ -1,4 +1,4 @@
-"""The three losses: of the plant's network, of the reward's network, and of the policy inside both. Local.
+"""The three losses: of the plant's network, of the reward's network, and of the policy inside both.
 
 These functions define the algorithm. `src/learning/imagine.c` computes the same gradients faster, so an edit changes
 training only under GALA_MPI_AUTOGRAD=1, and fails `test_model_based_losses.py` until the kernel follows it.
@@ -14,7 +14,7 @@ import torch
 
 from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
 from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
-from gala_mpi.learning.algorithms.model_based.world import Plant, Reward, features_of
+from gala_mpi.learning.algorithms.model_based.world import Dynamics, RewardModel, step_features
 
 # Errors count by their absolute value beyond this.
 CORNER = 0.05
@@ -49,7 +49,7 @@ class Starts(NamedTuple):
 
 
 class Objective(NamedTuple):
-    """The range (D,) of the sensors in the data, the discount, and the weights that `Heuristics` explains."""
+    """The range (D,) of the sensors in the data, the discount, and the weights that `ModelHeuristics` explains."""
 
     lowest: torch.Tensor
     highest: torch.Tensor
@@ -67,8 +67,8 @@ def soft_abs(errors: torch.Tensor) -> torch.Tensor:
     return (errors.square() + CORNER**2).sqrt()
 
 
-def plant_loss(plant: Plant, stretches: Stretches) -> torch.Tensor:
-    """Return how far the sensors drift from the real ones, while the model goes on from its own predictions."""
+def plant_loss(plant: Dynamics, stretches: Stretches) -> torch.Tensor:
+    """Return how far the sensors drift from the real ones, while the model continues from its own predictions."""
     windows = stretches.windows
     predicted = []
     for actions in stretches.actions:
@@ -105,11 +105,25 @@ def start_weights(shortfalls: torch.Tensor, evenness: float) -> torch.Tensor:
 
 
 def policy_loss(
-    plant: Plant, reward: Reward, actor: Actor, objective: Objective, starts: Starts, mismatch: Mismatch | None = None
+    plant: Dynamics,
+    reward: RewardModel,
+    actor: Actor,
+    objective: Objective,
+    starts: Starts,
+    *,
+    mismatch: Mismatch | None = None,
 ) -> torch.Tensor:
     """Return minus the imagined return for each step, with the costs of caution.
 
-    The policy sees `views` and gives `commands`. Without a `mismatch` those are the plant's windows and actions.
+    The policy sees `views` and gives `commands`. Without a mismatch those are the plant's windows and actions.
+
+    Args:
+        plant: The model of the plant.
+        reward: The model of the reward.
+        actor: The policy.
+        objective: The discount and the costs of caution.
+        starts: Where the rollouts begin.
+        mismatch: What comes between the policy and the plant under --disturb.
     """
     windows = starts.windows
     if mismatch is not None:
@@ -127,7 +141,7 @@ def policy_loss(
         commands = means.tanh()
         actions = commands if mismatch is None else mismatch.arriving(step, commands, earlier_commands)
         changes = plant.change(windows, actions) + disturbances
-        rewards, endings = reward.of(features_of(windows, actions, changes))
+        rewards, endings = reward.of(step_features(windows, actions, changes))
         costs = action_cost(means, views[:, plant.layout.action_columns], objective)
         costs = costs + straying_cost(plant.sensors_after(windows, changes), objective)
         # Ending an episode must not pay as a way to escape the costs of caution.
@@ -143,6 +157,13 @@ def policy_loss(
     return start_weights(shortfalls / steps, objective.evenness) @ losses / steps
 
 
-def next_views(plant: Plant, views: torch.Tensor, commands: torch.Tensor, shown: torch.Tensor) -> torch.Tensor:
-    """Return the policy's windows (N, W) once it has given `commands` (N, A), and is `shown` the sensors (N, D)."""
-    return plant.shift(views, commands, (shown - views[:, plant.layout.observation_columns]) / plant.ratios)
+def next_views(plant: Dynamics, views: torch.Tensor, commands: torch.Tensor, readings: torch.Tensor) -> torch.Tensor:
+    """Return the policy's windows (N, W) one step later.
+
+    Args:
+        plant: The model, which knows the layout and the units of a window.
+        views: The policy's present windows (N, W).
+        commands: The actions (N, A) that it has chosen.
+        readings: The sensors (N, D) as it reads them next.
+    """
+    return plant.shift(views, commands, (readings - views[:, plant.layout.observation_columns]) / plant.ratios)

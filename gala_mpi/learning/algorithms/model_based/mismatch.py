@@ -1,4 +1,4 @@
-"""--disturb in imagination: each rollout has its own sensor noise, delay and gain, and no real step has any. Local.
+"""--disturb in imagination: each rollout has its own sensor noise, delay and gain, and no real step has any.
 
 As under `eval --stress`, the policy's window, its *view*, then has the noisy sensors and the actions that it commanded.
 The plant's window has the true sensors and the actions that arrived. All values are in the model's units.
@@ -68,6 +68,7 @@ class Mismatches:
         experience: Experience,
         rows: Array,
         successors: Array,
+        *,
         observations: Observations,
         actions: Actions,
         layout: HistoryLayout,
@@ -86,7 +87,7 @@ class Mismatches:
             self._bounds = tensor((observations.bounds[:, sensors] - units.centres[sensors]) / scales)
 
     def draw(self, starts: torch.Tensor, steps: int, generator: np.random.Generator) -> Mismatch:
-        """Draw for rollouts of so many steps from the transitions `starts` (N,)."""
+        """Draw the mismatch of rollouts that take `steps` steps from the transitions `starts` (N,)."""
         layout = self._layout
         strengths = draw_strengths(generator, len(starts))
         shape = 1 + layout.changes + steps, len(starts), layout.observation_size

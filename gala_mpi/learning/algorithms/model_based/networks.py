@@ -1,4 +1,4 @@
-"""The actor, which ranks average, and the networks of a rank's own model. Local."""
+"""The actor, which ranks average, and the networks of a rank's own model."""
 
 from __future__ import annotations
 
@@ -38,7 +38,14 @@ def perceptron(widths: Sequence[int], activation: type[nn.Module], generator: to
 def make_greedy_actor(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
-    """Make the policy. Only its means are trained, so its deviation stays that of --initial-log-std."""
+    """Make the policy. Only its means are trained, so its deviation stays that of --initial-log-std.
+
+    Args:
+        config: The settings of the network.
+        observations: What the policy observes.
+        actions: What it chooses.
+        generator: The source of the first parameters.
+    """
     inputs = Inputs(observations, as_numbers=True)
     distribution = SquashedGaussian(actions.count)
     widths = [math.prod(inputs.shape), *config.hidden, distribution.width]

@@ -1,6 +1,6 @@
-"""A known term of the reward as a list of instructions on a step's features, with its gradient. Local.
+"""A known term of the reward as a list of instructions on a step's features, with its gradient.
 
-`Program.of` is the reference for `src/learning/program.h`.
+`RewardProgram.of` is the reference for `src/learning/program.h`.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ OPERATIONS: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 }
 NAMES = list(OPERATIONS)
 LOAD = len(OPERATIONS)
-# A result so far from `Program.fallback` counts as undefined, which keeps a rollout's sums finite.
+# A result so far from `RewardProgram.fallback` counts as undefined, which keeps a rollout's sums finite.
 FARTHEST_RESULT = 1e6
 
 
-class Program(NamedTuple):
+class RewardProgram(NamedTuple):
     """Each of M instructions gives a value, and the last gives the result.
 
     `codes` (M, 3), int64, are an operation and the two earlier instructions that it takes. LOAD takes a feature
@@ -64,7 +64,7 @@ class Program(NamedTuple):
         return values[-1]
 
     def of(self, features: torch.Tensor) -> torch.Tensor:
-        """Return the same with the fallback."""
+        """Return the results (...) for features (..., F), with the fallback where they are undefined."""
         results = self.values(features)
         return torch.where((results - self.fallback).abs() < FARTHEST_RESULT, results, self.fallback)
 
@@ -77,11 +77,18 @@ def _guarded(values: torch.Tensor) -> torch.Tensor:
     return values
 
 
-def compile_term(term: Term, layout: HistoryLayout, actions: Actions, units: Units) -> Program:
-    """Return the program of a term, for features and a result in these `units`."""
+def compile_term(term: Term, layout: HistoryLayout, actions: Actions, units: Units) -> RewardProgram:
+    """Compile a term of the reward.
+
+    Args:
+        term: The term.
+        layout: Where the sensors and actions lie among the features.
+        actions: The actuators' ranges.
+        units: The units of the features and of the result.
+    """
     compiler = _Compiler(layout, actions, units)
     compiler.apply("/", compiler.compile(term), compiler.compile(units.reward))
-    return Program(torch.tensor(compiler.codes), torch.tensor(compiler.numbers, dtype=torch.float32))
+    return RewardProgram(torch.tensor(compiler.codes), torch.tensor(compiler.numbers, dtype=torch.float32))
 
 
 class _Linear(NamedTuple):

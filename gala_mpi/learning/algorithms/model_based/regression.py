@@ -1,4 +1,4 @@
-"""Least squares in closed form, for the simple part of the model. Local. All is computed in float64."""
+"""Least squares in closed form, for the simple part of the model. All is computed in float64."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gala_mpi.learning.algorithms.model_based.heuristics import HEURISTICS
 PENALTIES = torch.logspace(-6, 1, 15, dtype=torch.float64)
 # Cross-validation charges so much for a degree of freedom, as 1 often overfits (Kim and Gu 2004).
 FREEDOM_COST = 1.4
-# Huber's loss is linear beyond so many median absolute residuals.
+# Huber's loss is linear beyond this many median absolute residuals.
 HUBER_CORNER = 3.0
 # A normal prior on a logit's coefficients keeps its rise gentle where the data separate, so that it has a gradient.
 LOGIT_PENALTY = 1.0
@@ -54,9 +54,9 @@ def _shrunk(components: torch.Tensor, variances: torch.Tensor, targets: torch.Te
     count = len(components)
     covariances = components.T @ targets / count
     inverses = 1 / (variances + PENALTIES[:, None])
-    kept = variances * inverses
-    errors = targets.square().mean(0) - (inverses * (2 - kept)) @ covariances.square()
-    spare_share = (1 - FREEDOM_COST * (1 + kept.sum(1, keepdim=True)) / count).clamp(min=TINY)
+    shares = variances * inverses
+    errors = targets.square().mean(0) - (inverses * (2 - shares)) @ covariances.square()
+    spare_share = (1 - FREEDOM_COST * (1 + shares.sum(1, keepdim=True)) / count).clamp(min=TINY)
     best = (errors.clamp(min=TINY) / spare_share.square()).argmin(0)
     return inverses[best].T * covariances
 

@@ -1,4 +1,4 @@
-"""The model: of the plant, and of its reward. Each is a simple function plus a share of a network. Local.
+"""The model: of the plant, and of its reward. Each is a simple function plus a share of a network.
 
 All values are in the model's `experience.Units`. There are D sensors and A actuators, and a window has W numbers.
 """
@@ -11,13 +11,13 @@ import torch
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.algorithms.model_based.networks import Network
-from gala_mpi.learning.algorithms.model_based.program import Program
+from gala_mpi.learning.algorithms.model_based.program import RewardProgram
 
 # It keeps a rollout of an unstable model finite.
 LARGEST_CHANGE = 30.0
 
 
-class Plant(NamedTuple):
+class Dynamics(NamedTuple):
     """Predicts the sensors' change as a linear map plus `gains` (D,) times a network, both of the window and action.
 
     `weight` is (D, W + A). `ratios` (D,) turn a change into the unit of its sensor.
@@ -46,7 +46,7 @@ class Plant(NamedTuple):
         recent_actions = _pushed(actions, windows[..., self.layout.action_columns])
         return torch.cat([self.sensors_after(windows, changes), recent_changes, recent_actions], -1)
 
-    def with_flexibility(self, share: float | torch.Tensor) -> Plant:
+    def with_flexibility(self, share: float | torch.Tensor) -> Dynamics:
         """Return the model with only this share of its network."""
         return self._replace(gains=share * self.gains)
 
@@ -55,12 +55,12 @@ def _pushed(newest: torch.Tensor, older: torch.Tensor) -> torch.Tensor:
     return torch.cat([newest, older], -1)[..., : older.shape[-1]]
 
 
-def features_of(windows: torch.Tensor, actions: torch.Tensor, changes: torch.Tensor) -> torch.Tensor:
+def step_features(windows: torch.Tensor, actions: torch.Tensor, changes: torch.Tensor) -> torch.Tensor:
     """Return all that a reward may depend on, (..., W + A + D)."""
     return torch.cat([windows, actions, changes], -1)
 
 
-class Curves(NamedTuple):
+class CostCurves(NamedTuple):
     """A sum over K terms, each in a parabola and with a kink at its corner. The tensors are (K,)."""
 
     slopes: torch.Tensor
@@ -75,7 +75,7 @@ class Curves(NamedTuple):
         return (parabolas + self.kinks * (terms - self.corners).abs()).sum(-1) + self.bias
 
 
-class Reward(NamedTuple):
+class RewardModel(NamedTuple):
     """Predicts a step's reward as `simple` curves plus `gain` times a network, and at most as `highest`.
 
     `mixing` (K, W + A + D) makes the curves' terms of a step's features. If the plant `terminates`, `hazard` gives the
@@ -85,13 +85,13 @@ class Reward(NamedTuple):
 
     network: Network
     mixing: torch.Tensor
-    simple: Curves
-    hazard: Curves
+    simple: CostCurves
+    hazard: CostCurves
     gain: float
     highest: float
     final: float
     terminates: bool
-    program: Program | None = None
+    program: RewardProgram | None = None
     forfeit: float = 0.0
 
     def of(self, features: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -106,6 +106,6 @@ class Reward(NamedTuple):
         """Return what a termination adds to these ordinary rewards (...)."""
         return self.final - self.forfeit * rewards
 
-    def with_flexibility(self, share: float) -> Reward:
+    def with_flexibility(self, share: float) -> RewardModel:
         """Return the model with only this share of its network's correction."""
         return self._replace(gain=share * self.gain)

@@ -1,7 +1,8 @@
 """What off-policy algorithms share: when a rank acts, shares transitions, learns and mixes.
 
 `OffPolicy` steps the simulators through a `Collection`, shares their transitions, adds them to the replay and its
-scales, and takes as many gradient steps as the `Pace` says. `Credit` holds what is owed for transitions from disk.
+scales, and takes as many gradient steps as the `ReplayPace` says. `Credit` holds what is owed for transitions from
+disk.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from gala_mpi.learning.algorithms.base import Algorithm, Context, Earlier, Inher
 from gala_mpi.learning.algorithms.off_policy.collection import Collection
 from gala_mpi.learning.algorithms.off_policy.credit import Credit
 from gala_mpi.learning.algorithms.off_policy.heuristics import HEURISTICS
-from gala_mpi.learning.algorithms.off_policy.pace import Pace
-from gala_mpi.learning.algorithms.off_policy.replay import Batch, Replay, capacity
+from gala_mpi.learning.algorithms.off_policy.pace import ReplayPace
+from gala_mpi.learning.algorithms.off_policy.replay import Batch, ReplayBuffer, capacity
 from gala_mpi.learning.algorithms.off_policy.scales import SCALE_STATISTICS, Scales
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import batch_rows, spec_for
 
-# An update that catches up with stored transitions has at most so many gradient steps.
+# An update that catches up with stored transitions has at most this many gradient steps.
 CATCH_UP_STEPS = 128
-# The metric `reward_per_step` is the mean of so many rewards.
+# The metric `reward_per_step` is the mean of this many rewards.
 RECENT_REWARDS = 256
 
 
@@ -71,11 +72,11 @@ class OffPolicy(Algorithm):
         self._mixes = config.interleaves(context.ranks)
         self._sharing_ranks = config.sharing(context.ranks)
 
-        self._pace = Pace(config)
+        self._pace = ReplayPace(config)
         self._collection = Collection(context, self, in_lockstep=self._pace.is_fixed)
         row_type = self._collection.row_type
         self._no_rows = np.zeros(0, row_type)
-        self.replay = Replay(row_type, self.room_for_transitions(config, row_type))
+        self.replay = ReplayBuffer(row_type, self.room_for_transitions(config, row_type))
         self.scales = Scales(self.simulators.normaliser, context.statistics, self.simulators.actions)
         self._credit = Credit(Earlier([], self._no_rows, 0, 0), self.replay)
 
@@ -121,7 +122,7 @@ class OffPolicy(Algorithm):
         return actions.numpy()
 
     def batch_at(self, places: Array, return_steps: Array | int, gamma: float) -> Batch:
-        """Return the transitions at `places` of `Replay.draw`, scaled for the networks, with n-step returns."""
+        """Return the transitions at `places` of `ReplayBuffer.draw`, scaled for the networks, with n-step returns."""
         lengths = np.broadcast_to(return_steps, places.shape)
         return self.scales.batch(self.replay.returns(places, lengths, gamma, self.scales.outliers), gamma)
 
@@ -253,7 +254,7 @@ class OffPolicy(Algorithm):
         self.scales.change_environment()
 
     def interruption_lines(self) -> list[str]:
-        """An interruption costs no step, as each is stored at once."""
+        """Say nothing: an interruption costs no step, as each is stored at once."""
         return []
 
     def why_steps_are_lost(self, *, exited_cleanly: bool) -> str:

@@ -1,4 +1,4 @@
-"""How an off-policy rank steps its simulators, and when that leaves it time to learn. Local.
+"""How an off-policy rank steps its simulators, and when that leaves it time to learn.
 
 Simulators in the rank's own process take turns with the learner. Workers and solvers compute while it learns, and each
 gets its next action as soon as it is done. With a fixed replay ratio they step together, so timing decides nothing.
@@ -40,14 +40,18 @@ class Agent(Protocol):
 
 
 class Collection:
-    """Steps the simulators with the `agent`'s actions. With `in_lockstep`, no group steps ahead of another."""
+    """Steps the simulators with the `agent`'s actions, and lets it learn when there is time.
+
+    Simulators in the rank's own process take turns with the learner. Workers and solvers compute while it learns, and
+    each gets its next action as soon as it is done. With `in_lockstep` they step together, so timing decides nothing.
+    """
 
     def __init__(self, context: Context, agent: Agent, *, in_lockstep: bool) -> None:
         normalised = cast(NormalisedSimulators, context.simulators)
         self._context = context
         self._agent = agent
         self._in_lockstep = in_lockstep
-        self._attended = normalised.raw
+        self._locking = normalised.raw
         self._unattended = context.unattended or normalised.raw
         self.row_type = transition_type(normalised.observations, normalised.actions)
         # A run has set the transcriber that stores the transitions. Outside a run there is none.
@@ -78,7 +82,7 @@ class Collection:
             self._agent.take_steps([step for _, step in background.collect()])
 
     def _step_in_turns(self, actions: Array) -> None:
-        simulators = self._attended
+        simulators = self._locking
         began_s = time.monotonic()
         steps = [simulators.step(actions[simulators.rows(group)], group) for group in range(len(simulators.groups))]
         ended_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Transitions that were read from disk, and which of them no checkpoint has learned from. Local.
+"""Transitions that were read from disk, and which of them no checkpoint has learned from.
 
 A resume learns from those and adds them to the statistics, but only once: the checkpoint's parameters and statistics
 hold all the others already.
@@ -14,7 +14,7 @@ import numpy as np
 
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.base import Earlier
-from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.learning.algorithms.off_policy.replay import ReplayBuffer
 from gala_mpi.learning.algorithms.off_policy.scales import Scales
 
 # In checkpoints: the steps that are yet to be learned from, and the checksum of each known source of --replay-from.
@@ -33,9 +33,13 @@ class _Source(NamedTuple):
 
 
 class Credit:
-    """Puts the `earlier` transitions into the replay, and keeps the new ones among them until they are counted."""
+    """Puts the transitions from disk into the replay, and knows which of them no checkpoint has learned from.
 
-    def __init__(self, earlier: Earlier, replay: Replay) -> None:
+    A resume learns from those and adds them to the statistics, but only once: the checkpoint's parameters and
+    statistics hold all the others already.
+    """
+
+    def __init__(self, earlier: Earlier, replay: ReplayBuffer) -> None:
         self._new_sources = [_Source(rows, replay.pin(rows), zlib.crc32(rows.data)) for rows in earlier.prior]
         self._checksums = {source.checksum for source in self._new_sources}
         self._own_rows = earlier.own

@@ -1,4 +1,4 @@
-"""The heuristics that all off-policy learners share, each with its reason and the value that switches it off. Local.
+"""The heuristics that all off-policy learners share, each with its reason and the value that switches it off.
 
 docs/results/heuristics.md has their measured effects.
 `benchmarks/learning/suite/ablations/sac.py` switches each of them off.
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Heuristics:
+class ReplayHeuristics:
     """Choices about the replay, its scales and the pace of learning. They are no settings: users have no flags."""
 
     uniform_share: float = 0.2
@@ -23,17 +23,18 @@ class Heuristics:
     reward_deviation: float = 0.2
     """Rewards are scaled to this deviation, so that their sums stay near a new network's outputs. Off: 1."""
     rewards_to_judge_statistics: int = 64
-    """After --init-from, so many rewards decide whether the inherited statistics fit. One often misleads. Off: 1."""
+    """After --init-from, the rewards that decide whether the inherited statistics fit. One often misleads. Off: 1."""
     mix_every: int = 8
-    """Ranks mix their parameters once in so many gradient steps, since a mix costs about as much as one. Off: 1."""
+    """The gradient steps between two mixes, since a mix costs about as much as a step. Off: 1."""
     share_every: int = 16
-    """While it learns, a rank takes in the others' transitions once in so many gradient steps. Off: 1."""
+    """The gradient steps after which a learning rank takes in the others' transitions. Off: 1."""
     spare_time_share: float = 0.25
     """Beyond the floor of the replay ratio, a rank that steps its simulators itself learns for at most this share of
     their time. Off: 0."""
     most_credited_steps: int = 10_000
-    """Up to so many stored transitions earn gradient steps before the first new one is collected. The limit keeps a
-    large dataset from holding up the simulators. Off: 0."""
+    """The most stored transitions that earn gradient steps before the first new one is collected. The limit keeps a
+    large dataset from holding up the simulators. Off: 0.
+    """
 
 
-HEURISTICS = Heuristics()
+HEURISTICS = ReplayHeuristics()

@@ -1,4 +1,4 @@
-"""The replay ratio: how many gradient steps a rank must have taken since its start, and how many it may. Local."""
+"""The replay ratio: how many gradient steps a rank must have taken since its start, and how many it may."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import replay_ratios
 
 
-class Pace:
+class ReplayPace:
     """Turns the job's transitions into a rank's gradient steps.
 
     The floor goes by the rank's own steps times the ranks, so a slow learner slows down its own simulators, and nobody
@@ -22,10 +22,10 @@ class Pace:
         # Stored transitions that earn no gradient steps: a checkpoint has learned from them, or they exceed the credit.
         self._uncredited_transitions = 0
         self.catch_up_steps = 0
-        """So many gradient steps are owed for stored transitions, before the first new one is collected."""
+        """This many gradient steps are owed for stored transitions, before the first new one is collected."""
 
     def begin(self, stored: int, unlearned: int) -> None:
-        """Begin with so many `stored` transitions, and owe gradient steps for the `unlearned` ones among them."""
+        """Begin with a number of `stored` transitions, and owe gradient steps for the `unlearned` ones among them."""
         credited = max(min(unlearned, stored, HEURISTICS.most_credited_steps), 0)
         self._estimated_transitions = credited
         self._received_transitions = credited
@@ -71,5 +71,5 @@ class Pace:
         return self.required_steps if self.is_fixed else int(self._cap * self.credited_transitions)
 
     def backlog(self, gradient_steps: int) -> float:
-        """Return how many transitions are yet to be learned from, after so many gradient steps."""
+        """Count the transitions that are yet to be learned from, once `gradient_steps` have been taken."""
         return max(self.required_steps - gradient_steps, 0) / self._floor

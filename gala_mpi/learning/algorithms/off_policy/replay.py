@@ -1,4 +1,4 @@
-"""The replay: raw transitions, each linked to its successor, which become n-step returns as they are drawn. Local.
+"""The replay: raw transitions, each linked to its successor, which become n-step returns as they are drawn.
 
 A *place* is an index into the replay. The *age* of a transition is the number of steps of its episode before it, by
 which `RewardOutliers` tells a usual reward of an episode's start from an outlier.
@@ -19,7 +19,7 @@ LINK_BYTES = 8
 FEWEST_ROWS = 64
 # Ages are counted up to this, in a byte.
 MAX_AGE = 255
-# Until the ring has so many rows, it gets less than half of the draws, which would repeat them too often.
+# Until the ring has this many rows, it gets less than half of the draws, which would repeat them too often.
 FEW_NEW_ROWS = 512
 Numbers = TypeVar("Numbers", int, Array)
 
@@ -53,7 +53,7 @@ def ends_episode(rows: Array) -> Array:
     return ends
 
 
-class Replay:
+class ReplayBuffer:
     """Holds `size` rows: first those that are pinned, then a ring of the newest. Memory is taken as it fills."""
 
     def __init__(self, row_type: np.dtype[np.void], size: int) -> None:
@@ -84,7 +84,7 @@ class Replay:
         ages = np.full(len(rows), MAX_AGE, np.uint8)
         overflow = max(len(rows) - self._ring_size, 0)
         rows = rows[overflow:]
-        places = self._place_of(self._added + np.arange(len(rows)))
+        places = self._places(self._added + np.arange(len(rows)))
         self._rows[places] = rows
         self._successors[places] = places
         columns = zip(rows["trajectory"].tolist(), rows["step"].tolist(), ends_episode(rows).tolist(), strict=True)
@@ -102,7 +102,7 @@ class Replay:
         self._tails.clear()
         return ages
 
-    def _place_of(self, numbers: Numbers) -> Numbers:
+    def _places(self, numbers: Numbers) -> Numbers:
         return self.pinned + numbers % self._ring_size
 
     def _link(self, number: int, trajectory: int, step: int, ends: bool) -> int:
@@ -112,7 +112,7 @@ class Replay:
             age = min(tail.age + 1, MAX_AGE)
             is_overwritten = number - tail.number >= self._ring_size
             if step == tail.step + 1 and not is_overwritten:
-                self._successors[self._place_of(tail.number)] = self._place_of(number)
+                self._successors[self._places(tail.number)] = self._places(number)
         if not ends:
             self._tails[trajectory] = _Tail(step, number, age)
         return age
@@ -122,17 +122,17 @@ class Replay:
         count = min(count, len(self) - self.pinned)
         if not count:
             return np.nan
-        places = self._place_of(self._added - 1 - np.arange(count))
+        places = self._places(self._added - 1 - np.arange(count))
         return float(self._rows["reward"][places].mean())
 
     def newest(self, count: int) -> tuple[Array, Array]:
-        """Return up to so many transitions (n,), oldest first, and for each the index of its successor, or its own.
+        """Return up to `count` transitions (n,), oldest first, and for each the index of its successor, or its own.
 
         Pinned rows count as the oldest.
         """
         of_ring = min(count, len(self) - self.pinned)
         of_pinned = min(count - of_ring, self.pinned)
-        ring_places = self._place_of(np.arange(self._added - of_ring, self._added))
+        ring_places = self._places(np.arange(self._added - of_ring, self._added))
         places = np.concatenate([np.arange(self.pinned - of_pinned, self.pinned), ring_places])
         order = np.argsort(places)
         return self._rows[places], order[np.searchsorted(places, self._successors[places], sorter=order)]
@@ -143,7 +143,7 @@ class Replay:
         uniform = generator.random(shape)
         recent = 1 - (1 - uniform) ** 0.25
         depths = np.where(generator.random(shape) < HEURISTICS.uniform_share, uniform, recent)
-        places = self._place_of(self._added - 1 - (in_ring * depths).astype(int))
+        places = self._places(self._added - 1 - (in_ring * depths).astype(int))
         if not self.pinned:
             return places
         pinned_weight = self.pinned
@@ -153,9 +153,15 @@ class Replay:
         return np.where(is_pinned, generator.integers(self.pinned, size=shape), places)
 
     def returns(self, places: Array, lengths: Array, gamma: float, outliers: RewardOutliers | None = None) -> Batch:
-        """Sum up to so many rewards from each place on as `lengths` has for it. `outliers` clips each reward.
+        """Return transitions whose rewards are discounted sums over several steps.
 
-        A return is shorter at the end of an episode, at a gap in its trajectory, and at the newest row.
+        A sum is shorter at the end of an episode, at a gap in its trajectory, and at the newest row.
+
+        Args:
+            places: Where each sum begins.
+            lengths: The most rewards that each has.
+            gamma: The discount.
+            outliers: Clips each reward, if given.
         """
         rewards = self._rewards(places, outliers)
         discounts = np.full(places.shape, gamma, np.float64)

@@ -1,4 +1,4 @@
-"""Brings replayed transitions to the networks' scale, by running statistics that go with the parameters. Local.
+"""Brings replayed transitions to the networks' scale, by running statistics that go with the parameters.
 
 Critics learn (Q - centre) / unit. The centre is the mean value, given the mean reward and how often episodes terminate.
 This changes no policy's rank, and makes the units of rewards irrelevant.
@@ -28,7 +28,12 @@ LONGEST_HORIZON = 1e4
 
 
 class Scales:
-    """`moments` (3, 3) are the count, mean and sum of squares of the reward, of `terminated`, and of their product."""
+    """Brings replayed transitions to the networks' scale, by running statistics that go with the parameters.
+
+    Critics learn (Q - centre) / unit. The centre is the mean value, given the mean reward and how often episodes
+    terminate. This changes no policy's rank, and makes the units of rewards irrelevant. `moments` (3, 3) are the count,
+    mean and sum of squares of the reward, of `terminated`, and of their product.
+    """
 
     def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
         self._normaliser = normaliser
@@ -46,7 +51,7 @@ class Scales:
         self.outliers = RewardOutliers(self._normaliser.warnings)
 
     def count(self, rows: Array, ages: Array) -> None:
-        """Take in new transitions (n,), with the `ages` (n,) that `Replay.add` has given them."""
+        """Take in new transitions (n,), with the `ages` (n,) that `ReplayBuffer.add` has given them."""
         self._normaliser.observe(rows["observation"])
         rewards = self._without_outliers(rows, ages)
         if self._inherited_moments is not None:

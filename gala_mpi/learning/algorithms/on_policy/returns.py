@@ -14,19 +14,30 @@ if TYPE_CHECKING:
 
 
 def returns_of(rollout: Rollout, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
-    """Discounted returns (T, N), bootstrapped from the value of the last observation of what was not over.
+    """Return the `lambda_returns` (T, N) of a whole rollout, bootstrapped from its last values.
 
-    Termination ends the sum; truncation continues from the value of the final observation.
-
-    With a `trace` (lambda) of 1 they are n-step returns. With less, what follows a step is a mean of the value there,
-    by `values` (T, N), and of the return, by its weight: returns less values are then the advantages of generalised
-    advantage estimation (Schulman et al. 2016, equation 16).
+    Args:
+        rollout: The steps.
+        gamma: The discount.
+        trace: The lambda of generalised advantage estimation.
+        values: The values (T, N) of the rollout's observations.
     """
     return lambda_returns(rollout, gamma, trace, torch.cat((values, rollout.last_values[None])))
 
 
 def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
-    """The same by `values` (T + 1, N), the last of which are of what follows the steps."""
+    """Compute discounted returns (T, N), which are bootstrapped from values.
+
+    A termination ends the sum, and a truncation continues it with the value of the final observation. Returns less
+    values are the advantages of generalised advantage estimation (Schulman et al. 2016, equation 16).
+
+    Args:
+        steps: The rewards of T steps, and how their episodes end.
+        gamma: The discount.
+        trace: Lambda. At 1 these are n-step returns. With less, what follows a step is a mix of its value and its
+            return.
+        values: The values (T + 1, N) of the observations, and last those of what follows the steps.
+    """
     not_over = gamma * (~steps.terminated).float()
     cut = not_over * steps.truncated
     returns = torch.addcmul(steps.rewards, cut, steps.truncated_values)

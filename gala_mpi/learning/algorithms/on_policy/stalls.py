@@ -22,12 +22,12 @@ log = logging.getLogger(__name__)
 
 
 class StallWatch:
-    """Warns, once for each sign, when the last 50 rows have shown it, or as many as fall into 500 updates.
+    """Warns once of each sign that learning has stopped. The run would else continue in silence, with exit code 0.
 
-    A collapsed critic gives values that do not vary with the observation. Then the explained variance is zero to
-    rounding. In a network that works it is not, however little it explains, unless the return does not depend on the
-    observation. An actor with a body of its own may still be well. A certain policy has no doubt about any of its
-    `actions`.
+    A sign counts when the last 50 rows have shown it, or as many as fall into 500 updates. A collapsed critic gives
+    values that do not vary with the observation. Then the explained variance is zero to rounding. In a network that
+    works it is not, however little it explains, unless the return does not depend on the observation. An actor with a
+    body of its own may still be well. A collapsed policy is certain which of its `actions` to take.
     """
 
     def __init__(self, record_every: int, actions: int) -> None:
@@ -37,13 +37,20 @@ class StallWatch:
         self._certain = _Sign(length, CERTAIN_BELOW if actions > 1 else -math.inf, lambda _: CERTAIN)
 
     def note(self, update: int, *, explained_variance: float, entropy: float, value_loss: float) -> None:
-        """Look at what was recorded of an update."""
+        """Look at the recorded metrics of an update.
+
+        Args:
+            update: Its number.
+            explained_variance: The share of the returns' variance that the values explain.
+            entropy: The policy's mean entropy, in nat.
+            value_loss: The mean squared error of the values.
+        """
         self._collapsed_critic.note(update, abs(explained_variance), value_loss)
         self._certain.note(update, entropy, value_loss)
 
 
 class _Sign:
-    """A value whose median of the last rows has fallen below a bound: it is logged once."""
+    """Logs a warning once, when a metric's median over the last rows has fallen below a bound."""
 
     def __init__(self, length: int, below: float, why: Callable[[float], str]) -> None:
         self._last: deque[float] = deque(maxlen=length)

@@ -1,6 +1,6 @@
-"""What this PPO adds to the paper's. docs/results/heuristics.md gives the measured effect of each. All is local.
+"""What this PPO adds to the paper's. docs/results/heuristics.md gives the measured effect of each.
 
-`Heuristics` holds the constants that no flag sets, and the functions below apply them. The others are:
+`PPOHeuristics` holds the constants that no flag sets, and the functions below apply them. The others are:
 
 - settings, with their values in `config/presets/ppo.toml`;
 - settings that depend on the spaces or the budget, in `train/settings/defaults.py`;
@@ -30,15 +30,18 @@ LEAST_DEVIATION = 1e-8
 
 
 @dataclass(frozen=True)
-class Heuristics:
-    """Each constant has its reason, and the value that switches it off."""
+class PPOHeuristics:
+    """The constants of PPO that no flag sets, each with its reason and the value that switches it off."""
 
     advantage_scale_rows: int = 512
-    """Interleaved PPO divides advantages by their root mean square over about so many rows, or over its window. It does
-    not centre them, because the mean of one rank's short trajectory is signal. Off: 0, which standardises a window."""
+    """Interleaved PPO divides advantages by their root mean square over about this many rows, or over its window. It
+    does not centre them, because the mean of one rank's short trajectory is signal. Off: 0, which standardises a
+    window.
+    """
     shortest_sequence: int = 16
-    """A recurrent core is unrolled over at least so many steps, even if that leaves fewer minibatches. That saves time.
-    Off: 1."""
+    """The fewest steps over which a recurrent core is unrolled, even if that leaves fewer minibatches. That saves time.
+    Off: 1.
+    """
     first_horizon: float = 10.0
     """The discount's warm-up begins at this horizon, in steps, so that quick effects are learned first. Off:
     --gamma-warmup 0."""
@@ -49,11 +52,11 @@ class Heuristics:
     up part of it. Off: --clip-range-scaling none."""
 
 
-HEURISTICS = Heuristics()
+HEURISTICS = PPOHeuristics()
 
 
 def clip_factor(config: TrainConfig, ranks: float) -> float:
-    """Return what the clip range is multiplied by on so many ranks."""
+    """Return what the clip range is multiplied by on this number of `ranks`."""
     if config.learner.clip_range_scaling != "ranks":
         return 1.0
     return math.pow(optimisers_per_batch(config, ranks), HEURISTICS.clip_range_exponent)

@@ -39,10 +39,14 @@ from gala_mpi.learning.algorithms.ppo.heuristics import (
 )
 from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
 from gala_mpi.learning.algorithms.schedule import scheduled
-from gala_mpi.learning.rollout import unfinished
 from gala_mpi.learning.rollout.engine import Minibatch, Terms
 from gala_mpi.learning.rollout.rollout import Rollout
 from gala_mpi.learning.rollout.transitions import Transitions
+from gala_mpi.learning.rollout.unfinished import (
+    pack_tensors,
+    read_counters,
+    unpack_tensors,
+)
 
 # The names in checkpoints of the scale of advantages, of the window, and of the counters that belong to it.
 SCALE = "advantage_scale"
@@ -184,7 +188,7 @@ class PPO(OnPolicy):
         """Compute the returns and advantages of a window."""
         engine = self.collector.rereading
         if self.settings.interleave:
-            values = engine.values_of(window.observations, window.states, window.begins)
+            values = engine.estimate_values(window.observations, window.states, window.begins)
         else:
             values = torch.cat((engine.taken()[1], engine.last_values[None]))
         returns = lambda_returns(window, self._gamma, self.settings.gae_lambda, values)
@@ -280,7 +284,7 @@ class PPO(OnPolicy):
             self._minibatches_to_redraw or len(self._pending_minibatches),
             *self.collector.kind(self.mixes),
         ]
-        return state | {COUNTERS: np.array(counters, np.int64)} | unfinished.packed(WINDOW, vars(self._window))
+        return state | {COUNTERS: np.array(counters, np.int64)} | pack_tensors(WINDOW, vars(self._window))
 
     def restore(self, saved: Saved) -> bool:
         continues = super().restore(saved)
@@ -294,11 +298,11 @@ class PPO(OnPolicy):
     def _restore_window(self, state: Mapping[str, Array], *, reset: bool) -> None:
         """Take over a checkpoint's window if it is valid. `reset` says that its episodes do not continue."""
         collector = self.collector
-        steps, window_end, steps_to_move, to_redraw, *kind = unfinished.counts(state, COUNTERS, 6) or [0] * 4
+        steps, window_end, steps_to_move, to_redraw, *kind = read_counters(state, COUNTERS, 6) or [0] * 4
         fits = 0 < steps <= self.settings.rollout_steps and window_end <= collector.steps
         if not fits or kind != collector.kind(self.mixes):
             return
-        tensors = unfinished.unpacked(WINDOW, state, vars(collector.transitions(0, steps)), collector.choices)
+        tensors = unpack_tensors(WINDOW, state, vars(collector.transitions(0, steps)), collector.choices)
         if tensors is None:
             return
         self._window = Transitions(**tensors)
@@ -306,4 +310,4 @@ class PPO(OnPolicy):
         self._steps_to_move = steps_to_move
         self._minibatches_to_redraw = to_redraw
         if reset and window_end == collector.steps:
-            self._window.truncate(collector.rereading.values_of)
+            self._window.truncate(collector.rereading.estimate_values)

@@ -64,7 +64,14 @@ def total_loss(samples: Samples, coefficients: Coefficients) -> tuple[torch.Tens
 def policy_loss(
     ratios: torch.Tensor, clipped_ratios: torch.Tensor, advantages: torch.Tensor, weights: torch.Tensor
 ) -> torch.Tensor:
-    """Return the negative of the clipped surrogate objective, the paper's equation 7."""
+    """Return the negative of the clipped surrogate objective, the paper's equation 7.
+
+    Args:
+        ratios: The probabilities of the actions now, over those under the policy that acted.
+        clipped_ratios: The ratios within the clip range.
+        advantages: The scaled advantages.
+        weights: The weight of each row.
+    """
     return -(weights * torch.minimum(advantages * ratios, advantages * clipped_ratios)).sum()
 
 

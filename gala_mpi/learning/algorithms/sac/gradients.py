@@ -1,4 +1,4 @@
-"""The gradients of `losses`: by autograd for any networks, and by a kernel for the built-in ones. Local."""
+"""The gradients of `losses`: by autograd for any networks, and by a kernel for the built-in ones."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from torch import nn
 from gala_mpi import _learning
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithms.off_policy.replay import Batch
-from gala_mpi.learning.algorithms.sac import losses
-from gala_mpi.learning.algorithms.sac.losses import Weights
-from gala_mpi.learning.algorithms.sac.networks import Auxiliary, widths_of
+from gala_mpi.learning.algorithms.sac.losses import Weights, actor_loss, bellman_target, critic_loss, soft_value
+from gala_mpi.learning.algorithms.sac.networks import Auxiliary, layer_widths
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.policies.model import Model
 from gala_mpi.learning.rollout.engine import autograd_requested
@@ -28,7 +27,7 @@ class _Sample(NamedTuple):
     log_probs: torch.Tensor
 
 
-class Autograd:
+class SACAutograd:
     """Each call writes its own part of the flat gradient. `targets` (n,) are laid out as the critics' parameters."""
 
     name = "autograd"
@@ -49,12 +48,12 @@ class Autograd:
         """Return the critics' loss and their mean value. `noise` (N, k) is standard normal."""
         with torch.no_grad():
             sample = self._sample(batch.next_observations, noise)
-            next_values = losses.soft_value(self._target_values(sample), sample.log_probs, weights)
+            next_values = soft_value(self._target_values(sample), sample.log_probs, weights)
             rewards = torch.from_numpy(batch.rewards)
-            targets = losses.bellman_target(rewards, torch.from_numpy(batch.discounts), next_values)
+            targets = bellman_target(rewards, torch.from_numpy(batch.discounts), next_values)
         inputs = self._model.actor.inputs.of(torch.from_numpy(batch.observations))
         values = self._values(inputs, torch.from_numpy(batch.actions))
-        loss = losses.critic_loss(values, targets)
+        loss = critic_loss(values, targets)
         self._differentiate(loss, self._critics)
         return loss.item(), values.mean().item()
 
@@ -62,7 +61,7 @@ class Autograd:
         """Return the actor's loss and its entropy. `noise` (N, k) is standard normal."""
         sample = self._sample(batch.observations, noise)
         values = self._values(sample.inputs, sample.actions)
-        loss = losses.actor_loss(values, sample.log_probs, sample.means, weights)
+        loss = actor_loss(values, sample.log_probs, sample.means, weights)
         self._differentiate(loss, self._model.actor)
         return loss.item(), -sample.log_probs.mean().item()
 
@@ -89,8 +88,8 @@ class Autograd:
         torch.autograd.backward(loss, inputs=list(module.parameters()))
 
 
-class Fused:
-    """Gives the results of `Autograd`, up to rounding, by the kernel in `src/learning/sac.c`."""
+class SACKernel:
+    """Gives the results of `SACAutograd`, up to rounding, by the kernel in `src/learning/sac.c`."""
 
     name = "fused kernels"
 
@@ -98,27 +97,27 @@ class Fused:
         critic = cast(Auxiliary, model.auxiliary).get_submodule("critics.0.head")
         # The last parameter is the temperature, which the kernel does not see.
         self._networks = (
-            np.array(widths_of(model.actor.heads[0]), np.int64),
-            np.array(widths_of(critic), np.int64),
+            np.array(layer_widths(model.actor.heads[0]), np.int64),
+            np.array(layer_widths(critic), np.int64),
             model.flat.data.numpy()[:-1],
             targets.numpy(),
             model.flat.grad.numpy()[:-1],
         )
 
     def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
-        """See `Autograd.of_critics`."""
+        """See `SACAutograd.of_critics`."""
         return _learning.sac_gradient(self._networks, False, batch, noise, weights)
 
     def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
-        """See `Autograd.of_actor`."""
+        """See `SACAutograd.of_actor`."""
         return _learning.sac_gradient(self._networks, True, batch, noise, weights)
 
 
-def gradients_for(model: Model, targets: torch.Tensor) -> Autograd | Fused:
+def gradients_for(model: Model, targets: torch.Tensor) -> SACAutograd | SACKernel:
     """Choose the kernel wherever it serves the networks, unless GALA_MPI_AUTOGRAD forbids it. Raises ConfigError."""
     actor = model.actor
     takes_plain_vectors = not len(actor.body) and all(part.scale == 1 for part in actor.inputs.parts)
     layers = {type(layer) for layer in actor.modules()}
     if takes_plain_vectors and {nn.LayerNorm, nn.ReLU} <= layers and not autograd_requested():
-        return Fused(model, targets)
-    return Autograd(model, targets)
+        return SACKernel(model, targets)
+    return SACAutograd(model, targets)

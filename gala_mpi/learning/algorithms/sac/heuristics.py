@@ -1,4 +1,4 @@
-"""Where our SAC departs from the paper's: each heuristic, its reason, and the value that switches it off. Local.
+"""Where our SAC departs from the paper's: each heuristic, its reason, and the value that switches it off.
 
 docs/results/heuristics.md has their measured effects, and `off_policy.heuristics` those of the replay.
 `benchmarks/learning/suite/ablations/sac.py` switches each of them off.
@@ -18,7 +18,7 @@ LONGEST_HORIZON = 1000
 
 
 @dataclass(frozen=True)
-class Heuristics:
+class SACHeuristics:
     """Choices about SAC's networks, losses and schedules. They are no settings: users have no flags for them."""
 
     layer_norms: bool = True
@@ -39,8 +39,9 @@ class Heuristics:
     """The temperature stays finite, and can come back, where the target entropy is out of reach. Off: infinite."""
 
     actor_every: int = 2
-    """The actor, the temperature and the target networks move once in so many steps of the critics, which saves a
-    third of the time (Fujimoto et al. 2018, arXiv:1802.09477). Off: 1."""
+    """The steps of the critics for one of the actor, the temperature and the target networks. Two save a third of the
+    time (Fujimoto et al. 2018, arXiv:1802.09477). Off: 1.
+    """
     target_pessimism: float = 0.3
     """Targets lie this share of the way from the critics' mean to their minimum. The minimum itself underestimates
     whatever is seldom tried. Off: 1."""
@@ -51,8 +52,9 @@ class Heuristics:
     out. Off: False."""
 
     first_horizon: float | None = 20
-    """Over --cautious-steps the horizon, 1 / (1 - discount), grows from so many steps. A critic with few transitions
-    supports only a short one. Off: None."""
+    """Over --cautious-steps the horizon, 1 / (1 - discount), grows from this number of steps. A critic with few
+    transitions supports only a short one. Off: None.
+    """
     first_target_entropy: float | None = 0.0
     """Over --cautious-steps the target entropy falls from this value, so the first data is varied. Off: None."""
     first_action_penalty: float = 10.0
@@ -66,7 +68,7 @@ class Heuristics:
     later actions, which a critic learns by heart. Off: 0."""
 
 
-HEURISTICS = Heuristics()
+HEURISTICS = SACHeuristics()
 
 
 class Caution(NamedTuple):
@@ -78,7 +80,7 @@ class Caution(NamedTuple):
 
 
 def caution(config: TrainConfig, progress: float, transitions: float) -> Caution:
-    """Return the schedules' values at this share of the budget, when the job has so many `transitions`."""
+    """Return the schedules' values at this share of the budget, given the job's number of `transitions`."""
     learner = config.learner
     elapsed = _elapsed_caution(config, transitions)
     if elapsed == 1:

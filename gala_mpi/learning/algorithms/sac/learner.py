@@ -1,4 +1,4 @@
-"""One gradient step of SAC. `losses` has its equations, and `heuristics` its constants and schedules. Local."""
+"""One gradient step of SAC. `losses` has its equations, and `heuristics` its constants and schedules."""
 
 from __future__ import annotations
 

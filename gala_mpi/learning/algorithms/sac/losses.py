@@ -1,4 +1,4 @@
-"""SAC's losses, a function for each equation of Haarnoja et al. (2018), arXiv:1812.05905. Local.
+"""SAC's losses, a function for each equation of Haarnoja et al. (2018), arXiv:1812.05905.
 
 These functions define the algorithm. For the built-in networks `src/learning/sac.c` computes the same gradients faster.
 So an edit to them changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel
@@ -54,7 +54,14 @@ def action_penalty(means: torch.Tensor, weights: Weights) -> torch.Tensor:
 
 
 def actor_loss(values: torch.Tensor, log_probs: torch.Tensor, means: torch.Tensor, weights: Weights) -> torch.Tensor:
-    """Trade the value of the actor's sampled actions against their entropy (equation 9) and the action penalty."""
+    """Trade the value of the actor's sampled actions against their entropy (equation 9) and the action penalty.
+
+    Args:
+        values: Both critics' values (2, N) of the sampled actions.
+        log_probs: The log-probabilities (N,) of those actions.
+        means: The means (N, k) of the Gaussians that they were drawn from.
+        weights: The weights of the terms.
+    """
     costs = log_probs + action_penalty(means, weights)
     return weights.temperature * costs.mean() - pessimistic_value(values, weights.actor_pessimism).mean()
 

@@ -1,4 +1,4 @@
-"""SAC's actor, its two critics and its temperature. Each network has a body of its own, if it needs one. Local."""
+"""SAC's actor, its two critics and its temperature. Each network has a body of its own, if it needs one."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def perceptron(widths: Sequence[int], activation: str, generator: torch.Generato
     return layers
 
 
-def widths_of(network: nn.Module) -> list[int]:
+def layer_widths(network: nn.Module) -> list[int]:
     """Return the widths from which `perceptron` has made this network."""
     layers = [layer for layer in network.children() if isinstance(layer, nn.Linear)]
     return [layers[0].in_features, *(layer.out_features for layer in layers)]
@@ -46,7 +46,17 @@ def widths_of(network: nn.Module) -> list[int]:
 def make_sac_actor(
     config: PolicyConfig, observations: Observations, actions: Actions, generator: torch.Generator
 ) -> Policy:
-    """Make the policy. Raises ConfigError if the user's network is flawed."""
+    """Make SAC's policy.
+
+    Args:
+        config: The settings of the network.
+        observations: What the policy observes.
+        actions: What it chooses.
+        generator: The source of the first parameters.
+
+    Raises:
+        ConfigError: If the user's network is flawed.
+    """
     observations = observations.with_image_scale(config.image_scale)
     inputs = Inputs(observations, as_numbers=not is_user_module(config.network))
     body: list[nn.Module] = []
@@ -68,7 +78,7 @@ class Critic(nn.Module):
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
         self.body = copy.deepcopy(actor.body)
-        inputs = widths_of(actor.heads[0])[0] + actor.distribution.noise
+        inputs = layer_widths(actor.heads[0])[0] + actor.distribution.noise
         self.head = nn.Sequential(*perceptron([inputs, *config.critic_hidden, 1], config.activation, generator))
 
     def forward(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
