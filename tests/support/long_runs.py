@@ -1,4 +1,4 @@
-"""What several test modules share with test_cli.py."""
+"""Runs that last until a test ends them, and the check that they have ended cleanly."""
 
 from __future__ import annotations
 

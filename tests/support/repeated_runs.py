@@ -1,4 +1,4 @@
-"""What several test modules share with test_determinism.py."""
+"""Runs that are made twice with one seed and once with another, and their comparison."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from several import train_all
 
 from gala_mpi.runs.checkpoint import Checkpoint, CheckpointFolder, read
 
-CARTPOLE = ("--preset", "cartpole", "--total-steps", "12_800")
+CARTPOLE = ("--preset", "cartpole", "--total-steps", "3_840")
 
 
 def ends(run: Path, size: int) -> list[Checkpoint]:

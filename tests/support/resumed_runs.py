@@ -1,4 +1,4 @@
-"""What several test modules share with test_resume.py."""
+"""Runs that are stopped and resumed, and the comparison of their checkpoints."""
 
 from __future__ import annotations
 

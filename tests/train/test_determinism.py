@@ -17,7 +17,10 @@ from gala_mpi.runs.run_folder import rank_file
 IN_STEP = {"in step": ("--exchange", "allreduce")}
 OTHERS = {
     "without exchange": ("--exchange", "none", "--budget", "per-rank"),
-    "shared budget": ("--exchange", "none", "--learning-rate-decay", "none", "--record-every", "1"),
+    "shared budget": (
+        *("--exchange", "none", "--total-steps", "12_800"),
+        *("--learning-rate-decay", "none", "--record-every", "1"),
+    ),
     "gossip": ("--total-steps", "64"),
     "noise": ("--exchange", "allreduce", "--parameter-noise", "0.5", "--sketch-gradients"),
 }

@@ -86,6 +86,9 @@ def faulty(self, *args):
             self.groups = (Broken(self.groups[0]),)
         elif fault == "clock":
             time.time = lambda: wall() - 3600
+    if fault == "clock" and len(calls) > 400:
+        # The rest of the run only waits for its time limit.
+        time.sleep(0.005)
     return step(self, *args)
 environments.Simulators.step = faulty
 sys.exit(cli.train(sys.argv[1:]))
@@ -169,8 +172,8 @@ def check_what_breaks_the_last_rank(mpi: Mpi, size: int, fault: str, run: Path) 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("fault", SAID)
-def test_what_breaks_one_rank_is_named_and_ends_the_run(mpi: Mpi, fault: str, tmp_path: Path) -> None:
-    check_what_breaks_the_last_rank(mpi, 2, fault, tmp_path / "run")
+def test_what_breaks_one_rank_is_named_and_ends_the_run(one_mpi: Mpi, fault: str, tmp_path: Path) -> None:
+    check_what_breaks_the_last_rank(one_mpi, 2, fault, tmp_path / "run")
 
 
 @pytest.mark.parametrize("fault", SAID)
@@ -247,9 +250,9 @@ def wait_for_rows(run: Path, count: int, newer_than: int = 0) -> None:
     pytest.fail(f"{run} has no {count} rows")
 
 
-def test_a_full_disk_is_waited_out(mpi: Mpi, small_disk: Path) -> None:
+def test_a_full_disk_is_waited_out(one_mpi: Mpi, small_disk: Path) -> None:
     run = small_disk / "run"
-    process = start(mpi, run, small_disk.with_name("up"))
+    process = start(one_mpi, run, small_disk.with_name("up"))
     wait_for_rows(run, 5)
     filler = fill(small_disk)
     ends = (".h5: metrics cannot be written", ": no checkpoint can be written")

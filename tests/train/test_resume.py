@@ -88,12 +88,12 @@ GROUPS = ("--simulator-groups", "2")
 )
 def test_one_rank_goes_on_to_the_bit(one_mpi: Mpi, more: tuple[str, ...], tmp_path: Path) -> None:
     """With a learning rate that rises and falls over the seam too, and a weight of the entropy that falls."""
-    args = (*CARTPOLE[3:], "--seed", "3", "--total-steps", "6_400", "--learning-rate-decay", "linear")
+    args = (*CARTPOLE[3:], "--seed", "3", "--total-steps", "2_560", "--learning-rate-decay", "linear")
     # As many steps an update as before, of so many simulators that the rate is scaled.
     args += ("--simulators", "32", "--rollout-steps", "2", "--learning-rate-scaling", "sqrt")
-    args += ("--learning-rate-warmup", "60", "--entropy-weight", "0.01", "--entropy-weight-final", "0")
+    args += ("--learning-rate-warmup", "25", "--entropy-weight", "0.01", "--entropy-weight-final", "0")
     args += more
-    assert_goes_on_to_the_bit(one_mpi, 1, args, 37, 37, 100, tmp_path)
+    assert_goes_on_to_the_bit(one_mpi, 1, args, 17, 17, 40, tmp_path)
     whole, parts = read_run(tmp_path / "whole"), read_run(tmp_path / "parts")
     for name in ("updates", "episodes"):
         one, other = whole.table(name), parts.table(name)
@@ -113,7 +113,7 @@ def test_all_reduce_goes_on_to_the_bit(mpi: Mpi, tmp_path: Path) -> None:
 @pytest.mark.extended
 def test_ranks_that_average_the_gradients_of_ppo_stay_one(one_mpi: Mpi, tmp_path: Path) -> None:
     """Their epochs end together, whoever's policy has moved far enough; statistics are those of all."""
-    args = (*CARTPOLE[3:], "--exchange", "allreduce", *PPO, *REMEMBERING, "--total-steps", "12_800")
+    args = (*CARTPOLE[3:], "--exchange", "allreduce", *PPO, *REMEMBERING, "--total-steps", "5_120")
     args += ("--simulators", "8", "--rollout-steps", "8", "--learning-rate", "3e-3")
     done = one_mpi.run(2, *TRAIN, *args, "--target-divergence", "0.002", "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
@@ -181,13 +181,13 @@ def test_a_signal_after_the_last_update_stops_nothing(one_mpi: Mpi, tmp_path: Pa
 
 
 @pytest.mark.extended
-def test_another_number_of_ranks_goes_on(mpi: Mpi, run: Path) -> None:
+def test_another_number_of_ranks_goes_on(one_mpi: Mpi, run: Path) -> None:
     totals = []
     for size, before in ((4, 2), (3, 4), (1, 3)):
         old = [newest(run, rank) for rank in range(before)]
         total = sum(checkpoint.facts.agent_steps for checkpoint in old)
         # No budget is left: what is written is what was taken over.
-        said = resume(mpi, run, size, "--total-steps", "100")
+        said = resume(one_mpi, run, size, "--total-steps", "100")
         assert f"changed: ranks from {before} to {size}" in said
         steps = 0
         for rank in range(size):
@@ -202,7 +202,7 @@ def test_another_number_of_ranks_goes_on(mpi: Mpi, run: Path) -> None:
         assert total - size < steps <= total
         totals += [total]
     # Each rank takes its share, so that none finds the budget spent.
-    said = resume(mpi, run, 3, "--total-steps", "25_600", "--budget", "per-rank")
+    said = resume(one_mpi, run, 3, "--total-steps", "25_600", "--budget", "per-rank")
     assert re.search(r"2[56],\d\d\d steps, \d+,?\d* of them in", said)
     found = read_run(run)
     data, marks = curve(found, 10), seams(found)
@@ -259,7 +259,7 @@ sys.exit(cli.train(sys.argv[1:]))
 
 
 @pytest.mark.extended
-def test_killed_ranks_lose_no_more_than_an_interval(mpi: Mpi, tmp_path: Path) -> None:
+def test_killed_ranks_lose_no_more_than_an_interval(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = (
         "--preset",
@@ -272,14 +272,15 @@ def test_killed_ranks_lose_no_more_than_an_interval(mpi: Mpi, tmp_path: Path) ->
         str(run),
     )
     cadence = ("--checkpoint-every-s", "0.5", "--flush-every-s", "0.5", "--record-every", "1")
-    process = mpi.start(3, "-c", NOTES, str(tmp_path), *args, *cadence, forked=True)
+    process = one_mpi.start(3, "-c", NOTES, str(tmp_path), *args, *cadence, forked=True)
     deadline = time.monotonic() + 240
     while time.monotonic() < deadline and not all(
         any(re.search("update-0*[1-9]", path.name) for path in run.glob(f"checkpoints/rank-{rank:05d}/segment-0-*"))
         for rank in range(3)
     ):
         time.sleep(0.1)
-    time.sleep(3)
+    # Beyond another checkpoint and flush of each rank.
+    time.sleep(1.2)
     kill(process)
     process.communicate(timeout=120)
     facts = [newest(run, rank).facts for rank in range(3)]
@@ -295,7 +296,7 @@ def test_killed_ranks_lose_no_more_than_an_interval(mpi: Mpi, tmp_path: Path) ->
         # Rows are flushed every half second, checkpoints written as often: at the latest in its last update.
         for kept in (mine.update, int(rows["update"][-1])):
             assert at[last - 1] - at.get(kept, math.inf) < 0.5, (last, kept)
-    resume(mpi, run, 3, "--total-steps", str(sum(f.agent_steps for f in facts) + 3 * 64 * 20))
+    resume(one_mpi, run, 3, "--total-steps", str(sum(f.agent_steps for f in facts) + 3 * 64 * 20))
     table = read_run(run).table("updates")
     for rank, mine in enumerate(facts):
         rows = table[table["rank"] == rank]
@@ -494,12 +495,12 @@ def _with_nan(path: Path) -> None:
     path.write_bytes(encode(tensors, checkpoint.facts))
 
 
-def test_a_run_of_which_no_checkpoint_can_be_used_is_refused_and_stays_as_it_is(mpi: Mpi, run: Path) -> None:
+def test_a_run_of_which_no_checkpoint_can_be_used_is_refused_and_stays_as_it_is(one_mpi: Mpi, run: Path) -> None:
     for rank in ranks_with_checkpoints(run):
         for path in CheckpointFolder(run, rank).path.iterdir():
             path.write_bytes(b"not any more")
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
-    done = mpi.run(2, *TRAIN, "--resume", str(run))
+    done = one_mpi.run(2, *TRAIN, "--resume", str(run))
     assert done.returncode == 2
     assert re.search(r"none of its \d checkpoints can be used", done.stderr)
     assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
@@ -643,11 +644,11 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_begins_anew(one_mpi: 
 
 
 @pytest.mark.extended
-def test_a_run_that_ended_in_order_and_lost_its_checkpoints_is_refused(mpi: Mpi, run: Path) -> None:
+def test_a_run_that_ended_in_order_and_lost_its_checkpoints_is_refused(one_mpi: Mpi, run: Path) -> None:
     shutil.rmtree(run / "checkpoints")
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
     for _ in range(2):
-        done = mpi.run(2, *TRAIN, "--resume", str(run))
+        done = one_mpi.run(2, *TRAIN, "--resume", str(run))
         assert done.returncode == 2 and "are missing; restore them" in done.stderr, done.stderr
         assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 

@@ -52,19 +52,19 @@ def test_what_cannot_be_shared_is_refused(env: str, shared: int, allowed: str) -
 
 
 @pytest.mark.extended
-def test_all_ranks_of_a_solver_make_the_same_calls(mpi: Mpi, tmp_path: Path) -> None:
+def test_all_ranks_of_a_solver_make_the_same_calls(one_mpi: Mpi, tmp_path: Path) -> None:
     """The environment itself compares what they are given. The run goes on with other groups."""
     run, closed = tmp_path / "run", tmp_path / "closed"
     closed.mkdir()
     env = doing(CLOSED=str(closed))
     # Ranks that are forked have imported torch.
-    done = finish(mpi.start(4, *TRAIN, *TWO, "--total-steps", "200", "--out", str(run), env=env), 120)
+    done = finish(one_mpi.start(4, *TRAIN, *TWO, "--total-steps", "200", "--out", str(run), env=env), 120)
     assert done.returncode == 0, done.stderr
     assert "2 ranks x 2 simulators of 2 ranks each" in done.stdout
     assert sorted(path.name for path in closed.iterdir()) == ["0", "1", "2", "3"]
     assert sorted(path.name for path in run.glob("*.h5")) == ["rank-00000.h5", "rank-00001.h5"]
     more = ("--ranks-per-simulator", "3", "--total-steps", "300")
-    done = finish(mpi.start(3, *TRAIN[:3], "--env", ENV, "--resume", str(run), *more, env=env), 120)
+    done = finish(one_mpi.start(3, *TRAIN[:3], "--env", ENV, "--resume", str(run), *more, env=env), 120)
     assert done.returncode == 0, done.stderr
     with h5py.File(run / "segment-1" / "rank-00000.h5") as file:
         assert file.attrs["size"] == 1

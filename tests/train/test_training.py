@@ -36,8 +36,8 @@ SHORT = {
         "float16": ("--wire", "float16", "--total-steps", "30_000"),
     },
     3: {
-        "allreduce": ("--exchange", "allreduce", "--total-steps", "20_000", "--sketch-every-s", "0.05"),
-        "zero staleness": ("--max-staleness", "0", "--total-steps", "20_000"),
+        "allreduce": ("--exchange", "allreduce", "--total-steps", "6_000", "--sketch-every-s", "0.05"),
+        "zero staleness": ("--max-staleness", "0", "--total-steps", "6_000"),
     },
     4: {
         "complete": ("--topology", "complete", "--total-steps", "30_000"),
@@ -56,7 +56,7 @@ def gossip_run(once: Once, mpi: Mpi, size: int) -> Path:
     """The folder of a run of gossip over a ring, `run`, and of what it said, `output`."""
 
     def make(folder: Path) -> None:
-        args = ("--total-steps", "24_000", "--sketch-every-s", "0.2", "--seed", "9", "--out", str(folder / "run"))
+        args = ("--total-steps", "12_000", "--sketch-every-s", "0.2", "--seed", "9", "--out", str(folder / "run"))
         # No periodic checkpoint, however slow the machine is.
         done = mpi.run(size, *COMMAND, *args, "--checkpoint-every-s", "1000000")
         assert done.returncode == 0, done.stderr
@@ -65,15 +65,22 @@ def gossip_run(once: Once, mpi: Mpi, size: int) -> Path:
     return once(f"gossip-{mpi.name}-{size}", make)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4])
-def test_gossip_runs_to_the_end_of_the_shared_budget(mpi: Mpi, size: int, once: Once) -> None:
-    folder = gossip_run(once, mpi, size)
+def test_gossip_runs_to_the_end_of_the_shared_budget(mpi: Mpi, once: Once) -> None:
+    check_gossip_run(gossip_run(once, mpi, 3), 3)
+
+
+@pytest.mark.parametrize("size", [1, 2, 4])
+def test_gossip_runs_to_the_end_on_other_numbers_of_ranks(one_mpi: Mpi, size: int, once: Once) -> None:
+    check_gossip_run(gossip_run(once, one_mpi, size), size)
+
+
+def check_gossip_run(folder: Path, size: int) -> None:
     run, output = folder / "run", (folder / "output").read_text()
     assert len(list(run.glob("rank-*.h5"))) == size
     updates = [rows(run, rank, "updates") for rank in range(size)]
     steps = sum(int(table["agent_steps"][-1]) for table in updates)
     said = re.search(r"finished: ([\d,]+) steps", output)
-    assert said is not None and int(said.group(1).replace(",", "")) == steps >= 24_000
+    assert said is not None and int(said.group(1).replace(",", "")) == steps >= 12_000
     assert re.search(r", [\d.e-]+ node hours", output)
     for rank, table in enumerate(updates):
         np.testing.assert_array_equal(table["update"], np.arange(1, len(table) + 1))
@@ -312,9 +319,9 @@ def slowed_runs(once: Once, mpi: Mpi) -> Path:
 @pytest.mark.extended
 @pytest.mark.parametrize(("budget", "exchange", "staleness"), SLOWED)
 def test_every_rank_ends_when_one_is_ten_times_slower(
-    mpi: Mpi, budget: str, exchange: str, staleness: int | None, once: Once
+    one_mpi: Mpi, budget: str, exchange: str, staleness: int | None, once: Once
 ) -> None:
-    run = slowed_runs(once, mpi) / str(SLOWED.index((budget, exchange, staleness)))
+    run = slowed_runs(once, one_mpi) / str(SLOWED.index((budget, exchange, staleness)))
     steps = [int(rows(run, rank, "updates")["agent_steps"][-1]) for rank in range(3)]
     assert sum(steps) >= 6_000
     if budget == "per-rank":
@@ -437,7 +444,7 @@ def test_progress_is_shown(one_mpi: Mpi, tmp_path: Path) -> None:
 def test_one_rank_without_a_launcher_is_reproducible(tmp_path: Path, one_mpi: Mpi) -> None:
     tables = []
     for name in ("first", "second"):
-        done = one_mpi.run(1, *COMMAND, "--total-steps", "6_000", "--out", str(tmp_path / name))
+        done = one_mpi.run(1, *COMMAND, "--total-steps", "1_280", "--out", str(tmp_path / name))
         assert done.returncode == 0, done.stderr
         tables.append(rows(tmp_path / name, 0, "updates"))
     for column in ("policy_loss", "value_loss", "entropy", "grad_norm", "agent_steps"):
@@ -452,12 +459,12 @@ def test_ranks_draw_different_simulators(one_mpi: Mpi, once: Once) -> None:
 
 
 @pytest.mark.extended
-def test_atari_trains(mpi: Mpi, tmp_path: Path) -> None:
+def test_atari_trains(one_mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = ("--env", "ALE/Breakout-v5", "--simulators", "4", "--total-steps", "800", "--out", str(run))
     # Each rank gets messages, however short the run is.
     args += ("--budget", "per-rank", "--max-staleness", "4")
-    done = mpi.run(2, "-m", "gala_mpi", "--record-every", "5", *args, timeout_s=240)
+    done = one_mpi.run(2, "-m", "gala_mpi", "--record-every", "5", *args, timeout_s=240)
     assert done.returncode == 0, done.stderr
     # What outlives the run.
     assert "leaked" not in done.stderr

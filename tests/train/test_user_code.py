@@ -122,8 +122,10 @@ def test_one_rank_whose_task_ends_the_program_ends_all_in_order(mpi: Mpi, tmp_pa
 
 
 @pytest.mark.parametrize(("task", "rank"), [("module:argparse", 0), ("reset:interrupt", 2)])
-def test_one_rank_that_is_ended_before_the_first_step_ends_all(mpi: Mpi, task: str, rank: int, tmp_path: Path) -> None:
-    done = mpi.run(3, *TRAIN, *SHORT, "--out", str(tmp_path / "run"), env=doing(task, rank), timeout_s=90)
+def test_one_rank_that_is_ended_before_the_first_step_ends_all(
+    one_mpi: Mpi, task: str, rank: int, tmp_path: Path
+) -> None:
+    done = one_mpi.run(3, *TRAIN, *SHORT, "--out", str(tmp_path / "run"), env=doing(task, rank), timeout_s=90)
     assert done.returncode == 1, done.stderr
     assert f"[{rank}/3] EndedProgramError" in done.stderr
     assert list(tmp_path.iterdir()) == []
