@@ -1,7 +1,8 @@
-"""Training: `api.train` and the command both run a `launch`, which is `assembly`, then `loop`, then `shutdown`.
+"""Training. `train` and the command both run a `launch`: it builds a `Trainer`, runs the `loop`, and ends in
+`shutdown`.
 
-Imports every package but `commands`. `gala_mpi.train` names both this package and the function: an import of any of its
-modules would replace a function of that name. So the package itself can be called.
+`gala_mpi.train` names both this package and the function. An import of any of the package's modules would replace a
+function of that name, so the package itself can be called.
 """
 
 from __future__ import annotations

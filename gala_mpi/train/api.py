@@ -65,7 +65,8 @@ def train(
         TrainingInterrupted: On all ranks, if a signal stopped the run. It is a KeyboardInterrupt.
     """
     if isinstance(env, TrainConfig) and config is None:
-        env, config = None, env
+        config = env
+        env = None
     with ExitStack() as stack:
         if not _training.acquire(blocking=False):
             raise UsageError("train() is already running in this process; use one process or rank for each run")
@@ -97,22 +98,28 @@ def train(
 
 
 def _listed(callbacks: object) -> list[Callback]:
-    found: list[Any] = list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
-    for one in found:
+    candidates: list[Any] = (
+        list(callbacks) if isinstance(callbacks, Iterable) else [] if callbacks is None else [callbacks]
+    )
+    for one in candidates:
         if not isinstance(one, Callback):
             raise UsageError(f"callbacks: invalid value {one!r:.80}; expected an instance of a gala_mpi.Callback")
-    return found
+    return candidates
 
 
 def _run(launch: Launch, comm: Intracomm, watchdog: Watchdog) -> TrainResult | Exception:
-    """The result, or why training did not begin: that of rank 0, so ranks that only simulate know it too."""
+    """Run a launch, and return rank 0's result or error on all ranks, also on those that only simulate. Collective."""
     outcome: TrainResult | Exception | None
     try:
-        code, outcome = launch.run(comm, watchdog), launch.result
+        code = launch.run(comm, watchdog)
+        outcome = launch.result
     except UsageError as error:
-        code, outcome = error.exit_code, error
+        code = error.exit_code
+        outcome = error
     except RankFailureError as error:
-        code, outcome, launch.error = EXIT_ERROR, TrainingError(f"the set-up {error}"), error.__cause__
+        code = EXIT_ERROR
+        outcome = TrainingError(f"the set-up {error}")
+        launch.error = error.__cause__
     except BaseException:
         if comm.size > 1:
             # The others may wait for this rank, and MPI_Finalize for them.
@@ -121,8 +128,8 @@ def _run(launch: Launch, comm: Intracomm, watchdog: Watchdog) -> TrainResult | E
     if launch.result is not None and launch.result.lost:
         atexit.register(leave, code, speaks=launch.speaks)
         return launch.result
-    for tell_code in launch.at_end:
-        tell_code(code)
+    for report_code in launch.at_end:
+        report_code(code)
     with watchdog.limit(START_WITHIN_S, "the end of the run: a rank did not arrive"):
         shared: TrainResult | Exception = comm.bcast(outcome)
         # A signal during the last moments of one rank must not get lost, nor part the ranks.
@@ -132,7 +139,7 @@ def _run(launch: Launch, comm: Intracomm, watchdog: Watchdog) -> TrainResult | E
 
 
 def _judged(outcome: TrainResult | Exception, launch: Launch) -> TrainResult:
-    """Raise where the command would exit with another code than 0."""
+    """Return the result, or raise where the command would exit with another code than 0."""
     if isinstance(outcome, Exception):
         raise outcome from launch.error
     onward = f"continue with resume={str(outcome.folder)!r}"

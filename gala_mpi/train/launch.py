@@ -49,7 +49,15 @@ _unfreed: list[object] = []
 
 @dataclass
 class Launch:
-    """`read` gives the checked settings, on rank 0. `at_end` must be told the run's exit code."""
+    """One start of a run, from reading its settings to its result.
+
+    Args:
+        read: Returns the checked settings. Only rank 0 calls it.
+        stop: Is set by a signal.
+        at_end: Gets functions that the caller must call with the run's exit code, before MPI ends.
+        callbacks: The user's callbacks.
+        verbose: Whether the settings, the progress and the summary are printed.
+    """
 
     read: Callable[[], Resolution | OpenChoice]
     stop: StopRequest
@@ -57,22 +65,24 @@ class Launch:
     callbacks: Sequence[Callback] = ()
     verbose: bool = True
     result: TrainResult | None = field(default=None, init=False)
-    """After `run`, on ranks that learn. If it has lost ranks, no collective call may follow."""
+    """The result after `run`, on ranks that learn. If it has lost ranks, no collective call may follow."""
     error: BaseException | None = field(default=None, init=False)
-    """What has ended this rank's training."""
+    """The exception that has ended this rank's training, if one has."""
     speaks: bool = field(default=False, init=False)
     """Whether this was the logging rank at the end."""
     _warnings: WarningLog = field(default_factory=WarningLog, init=False)
 
     def run(self, comm: Intracomm, watchdog: Watchdog) -> int:
-        """Train; returns the exit code. Collective. Raises UsageError or RankFailureError on all ranks that learn."""
+        """Train, and return the exit code. Collective. Raises UsageError or RankFailureError on all ranks
+        that learn.
+        """
         with self._warnings:
             code = self._run(comm, watchdog)
         self.at_end[:] = [partial(self._call_at_end, one) for one in self.at_end]
         return code
 
     def _call_at_end(self, call: Callable[[int], None], code: int) -> None:
-        """Solvers are closed after the run has returned, and their warnings are still the run's."""
+        """Keep the warnings of `call` with the run's, since solvers are closed after the run has returned."""
         with self._warnings:
             call(code)
 
@@ -89,38 +99,38 @@ class Launch:
         settle()
         with watchdog.limit(START_WITHIN_S, LATE.format(START_WITHIN_S)):
             # One rank reads: a file system may show others an older configuration of the run for a while.
-            found = on_first_rank(comm, self.read)
+            resolution = on_first_rank(comm, self.read)
             # Ranks that the launcher started together, and MPI did not join, would all be rank 0.
             for finding in singletons(launch(os.environ), world().size, library_version()):
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
             on_all_ranks(comm, check_kernels)
             nodes = len(set(node_leaders(comm)))
-        if isinstance(found, OpenChoice):
-            found = _decide(found, comm, watchdog)
-        config = found.settings.config
+        if isinstance(resolution, OpenChoice):
+            resolution = _decide(resolution, comm, watchdog)
+        config = resolution.settings.config
         seed_at_start(config.run.seed, comm.rank)
-        learn = partial(self._learn, config=config, notes=found.notes, watchdog=watchdog, nodes=nodes)
+        learn = partial(self._learn, config=config, notes=resolution.notes, watchdog=watchdog, nodes=nodes)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
         from gala_mpi.train.solver_ranks import in_groups
 
-        return in_groups(comm, config.environment, watchdog, self.stop, self.at_end, learn)
+        return in_groups(comm, config.environment, learn, watchdog=watchdog, stop=self.stop, at_end=self.at_end)
 
     def _learn(
         self, comm: Intracomm, make: MakeEnv, *, config: TrainConfig, notes: list[str], watchdog: Watchdog, nodes: int
     ) -> int:
-        """Train on the ranks of `comm`, whose environments `make` makes. `nodes` is how many the whole job has."""
+        """Train on the ranks of `comm`, whose environments `make` makes, in a job of `nodes` nodes. Collective."""
         slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
         late = f"{LATE.format(slow_s)} (--simulator-timeout-s gives simulators longer)"
         with watchdog.limit(slow_s, late, renewed=True), ExitStack() as setting_up:
             # A resume takes its folder before the imports, or `status` and `watch` would show the last start's end
             # for so long. A new run takes it after them, and so leaves nothing if it is killed there.
             held = setting_up.enter_context(_holding(config, comm)) if config.run.resume else None
-            # Only now: torch takes seconds to import, and a bad setting should be told at once.
+            # Only now: torch takes seconds to import, and a bad setting should be reported at once.
             with _for_good():
                 from gala_mpi.train.assembly.assemble import build_trainer
                 from gala_mpi.train.loop import run_loop
-                from gala_mpi.train.records.announcements import closing, opening
+                from gala_mpi.train.records.announcements import describe_end, describe_start
                 from gala_mpi.train.shutdown import Shutdown
 
             info, lease = held or setting_up.enter_context(_holding(config, comm))
@@ -138,7 +148,7 @@ class Launch:
         self._warnings.forward(trainer.recorder.journal.warn)
         try:
             if comm.rank == 0:
-                self._announce(opening(trainer, notes))
+                self._announce(describe_start(trainer, notes))
             shutdown = Shutdown(trainer)
             _unfreed.append(shutdown)
             with shutdown.guarding():
@@ -148,7 +158,8 @@ class Launch:
             self.speaks = comm.rank == trainer.peers.run_table.logging_rank
             if self.speaks:
                 energy_j = [0.0, 0.0] if result.lost else shutdown.energy_j.tolist()
-                self._announce(closing(trainer, result, nodes, energy_j, shutdown.judge(result)))
+                verdict = shutdown.judge(result)
+                self._announce(describe_end(trainer, result, nodes=nodes, energy_j=energy_j, verdict=verdict))
                 with trainer.deadlines.files():
                     # Where checkpoints could not be written, the next start is not to count on them.
                     lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
@@ -161,7 +172,7 @@ class Launch:
 
 
 def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resolution:
-    """The settings that rank 0 chooses. Collective. Raises UsageError or RankFailureError on all ranks."""
+    """Have rank 0 choose the open settings. Collective. Raises UsageError or RankFailureError on all ranks."""
 
     def decide() -> Resolution | None:
         try:
@@ -171,8 +182,8 @@ def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resoluti
             wait_until(comm.Ibarrier().Test, math.inf)
 
     with choice.limit(watchdog):
-        found: Resolution = comm.bcast(on_all_ranks(comm, decide))
-    return found
+        resolution: Resolution = comm.bcast(on_all_ranks(comm, decide))
+    return resolution
 
 
 @contextmanager
@@ -198,7 +209,7 @@ def _holding(config: TrainConfig, comm: Intracomm) -> Iterator[tuple[RunInfo, Le
 
 @contextmanager
 def _for_good() -> Iterator[None]:
-    """Python's garbage collector need not go through what is there, while the block imports or during training."""
+    """Pause the garbage collector for the block's imports, and have it skip all present objects from then on."""
     gc.disable()
     try:
         yield

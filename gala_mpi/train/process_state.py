@@ -1,4 +1,4 @@
-"""What training sets for the whole process, and a caller of `train` gets back. Local."""
+"""The state that training sets for the whole process, and that a caller of `train` gets back."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gala_mpi.user_code import let_go
 
 @contextmanager
 def kept_generators() -> Iterator[None]:
-    """The global generators of `random`, NumPy and torch's CPU are afterwards as they were before."""
+    """Restore the global generators of `random`, NumPy and torch's CPU after the block."""
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002
@@ -27,7 +27,7 @@ def kept_generators() -> Iterator[None]:
 
 @contextmanager
 def borrowed_process() -> Iterator[None]:
-    """So are torch's modes and threads, the garbage collector and os._exit."""
+    """Restore the global generators, torch's modes and threads, the garbage collector and os._exit after the block."""
     with ExitStack() as stack, kept_generators(), torch.inference_mode(False), torch.enable_grad():
         stack.callback(torch.set_num_threads, torch.get_num_threads())
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
@@ -43,7 +43,7 @@ def borrowed_process() -> Iterator[None]:
 
 
 def take_process_back() -> None:
-    """Put back what holds for the whole process, where an environment has set it: signals, torch's modes. Local."""
+    """Restore the signal handlers and torch's modes, if an environment has changed them."""
     hear_again()
     if not torch.is_grad_enabled():
         torch.set_grad_enabled(True)

@@ -127,17 +127,17 @@ class RankDeadlines:
         return self._watchdog.limit(self.mpi_timeout_s, f"{activity}: the MPI library has not returned")
 
     def files(
-        self, complaint: str = "writing metrics or a checkpoint: the file system has not answered"
+        self, message: str = "writing metrics or a checkpoint: the file system has not answered"
     ) -> AbstractContextManager[None]:
         """Bound a write to the run's folder. Its time does not count against the deadlines around it."""
-        return self._watchdog.excusing(self._file_timeout_s, complaint)
+        return self._watchdog.excusing(self._file_timeout_s, message)
 
     def simulators(self, activity: str) -> AbstractContextManager[None]:
         """Bound each call of a simulator, such as "a step of a rollout". The context may be entered repeatedly."""
         timeout_s = self._simulator_timeout_s
-        complaint = f"{activity} takes longer than {timeout_s:g} s (--simulator-timeout-s)"
-        return self._watchdog.limit(timeout_s, complaint, renewed=True)
+        message = f"{activity} takes longer than {timeout_s:g} s (--simulator-timeout-s)"
+        return self._watchdog.limit(timeout_s, message, renewed=True)
 
-    def collective(self, timeout_s: float, complaint: str) -> AbstractContextManager[None]:
+    def collective(self, timeout_s: float, message: str) -> AbstractContextManager[None]:
         """Bound a collective call. The time starts again with each sign of progress."""
-        return self._watchdog.limit(timeout_s, complaint, renewed=True)
+        return self._watchdog.limit(timeout_s, message, renewed=True)

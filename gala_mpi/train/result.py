@@ -1,4 +1,4 @@
-"""What a run comes to: its result, and the exceptions that carry it."""
+"""The result of a run, and the exceptions that carry it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from gala_mpi.units import spans
 
 @dataclass(frozen=True)
 class Score:
-    """An evaluation during training, of the policy after `total_steps` of all ranks. `values`: means of info keys."""
+    """An evaluation during training, of the policy after `total_steps` of all ranks. `values` has the means of the info
+    keys.
+    """
 
     total_steps: int
     mean_return: float
@@ -30,15 +32,15 @@ class TrainResult:
     config: TrainConfig
     """The effective settings."""
     exit_code: int
-    """That of the command."""
+    """The code with which the command would have exited."""
     total_steps: int
-    """Of all ranks, those before a resume included."""
+    """The steps of all ranks, including those before a resume."""
     seconds: float
-    """Of training in this call."""
+    """The seconds of training in this call."""
     mean_return: float
-    """Over about the last 100 training episodes of all ranks; NaN without any."""
+    """The mean return of about the last 100 training episodes of all ranks, or NaN without any."""
     evaluations: tuple[Score, ...]
-    """Those that rank 0 has recorded in this call."""
+    """The evaluations that rank 0 has recorded in this call."""
     stopped: str | None
     """Why the run ended before its budget or time limit, if it did."""
     lost: tuple[int, ...]
@@ -49,7 +51,7 @@ class TrainResult:
     stuck: bool = False
     """Whether this rank's progress thread was stuck in MPI at the end. If so, those in `lost` may be healthy."""
     unwritten_transitions: int = 0
-    """Transitions that never reached the disk: of all ranks, or only of this one if some were lost."""
+    """The transitions of all ranks that never reached the disk, or only this rank's if some ranks were lost."""
 
     @property
     def faults(self) -> list[str]:
@@ -79,7 +81,8 @@ class TrainingError(RuntimeError):
 
     def __init__(self, message: str, result: TrainResult | None = None) -> None:
         super().__init__(message)
-        self.result, self.exit_code = result, EXIT_ERROR if result is None else result.exit_code
+        self.result = result
+        self.exit_code = EXIT_ERROR if result is None else result.exit_code
 
 
 class TrainingInterrupted(KeyboardInterrupt):

@@ -33,7 +33,7 @@ from gala_mpi.user_code import log_error, summary
 if TYPE_CHECKING:
     from mpi4py.MPI import Request
 
-# Before a rank tells an error that a lower one may tell too.
+# How long a rank waits before it logs an error that a lower one may log too.
 SAME_ERROR_WITHIN_S = 1.0
 log = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ class Shutdown:
             self._exchange.give_up()
 
     def _logged_by_another(self, error: BaseException) -> bool:
-        """Whether a lower rank ends by the same error, and tells it: what is wrong with a task ends all at once."""
+        """Return whether a lower rank ends by the same error and logs it, since an error in a task ends all at once."""
         number = zlib.crc32(summary(error).encode(errors="replace")) | 1
         rank = self._comm.rank
 
@@ -201,7 +201,9 @@ class Shutdown:
         return result
 
     def _unwritten_transitions(self, lost: list[int]) -> int:
-        """Those of all ranks. Collective, unless ranks are `lost`: then each rank logs and returns its own."""
+        """Count the transitions that no rank could write. Collective, unless ranks are `lost`: then each logs
+        its own.
+        """
         count = self._trainer.recorder.unwritten_transitions() if self._run_table.unwritten else None
         if count is None:
             return 0
@@ -214,14 +216,14 @@ class Shutdown:
 
     @contextlib.contextmanager
     def _too_late_to_fail(self) -> Iterator[None]:
-        """The others know already how this rank has ended, and count on it to come."""
+        """Turn an error into a warning, since the other ranks already know how this one has ended, and wait for it."""
         try:
             yield
         except Exception as error:
             log.warning("a callback failed after training had ended (%s)", summary(error))
 
     def _wait_for_all(self) -> list[int]:
-        """The ranks that are lost. Where there are none, all have met, and energy and stages are summed."""
+        """Wait for the other ranks, and return those that are lost. If none is, energy and returns are summed."""
         run_table = self._run_table
         failed = self.error is not None
         met: list[Request] = []
@@ -231,7 +233,7 @@ class Shutdown:
             nonlocal next_poll_s
             with self._limit:
                 run_table.poll()
-            # Others may train on for long: this rank speaks for them, and hears signals.
+            # Others may train on for long: this rank may be their logging rank, and hears signals.
             if (now_s := self._position.now_s()) >= next_poll_s:
                 next_poll_s = math.inf
                 with self._too_late_to_fail():
@@ -254,7 +256,7 @@ class Shutdown:
 
         with self._limit:
             # After an error of a GPU nothing works there, or ever ends: this rank has no last parameters.
-            with contextlib.suppress(*[RuntimeError, TimeoutError] if failed else []):
+            with contextlib.suppress(RuntimeError, TimeoutError) if failed else contextlib.nullcontext():
                 self._exchange.finish()
             unwritten = not self._all_written or self._trainer.checkpointer.failing
             run_table.finish(diverged=self._diverged, failed=failed, unwritten=unwritten)
@@ -282,7 +284,7 @@ class Shutdown:
             )
 
     def free(self) -> None:
-        """Free windows and simulators. Collective; not to be called if a rank is lost."""
+        """Free the windows and the simulators. Collective, so it must not be called if a rank is lost."""
         with self._limit:
             self._trainer.peers.free()
         with self._trainer.deadlines.simulators("closing the simulators"):

@@ -1,6 +1,6 @@
-"""Signals: the first asks for the end of the run at the next update, another one ends the process at once.
+"""Signals. The first asks the run to end at its next update, and a second ends the process at once.
 
-Its files are whole at any time. Local.
+That is safe, since the run's files are whole at any time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class StopRequest:
-    """Set from a signal handler, or from another thread, to end the run at the next update."""
+    """A request to end the run at its next update. A signal handler or another thread may call it with the reason."""
 
     reason: str | None = None
 
@@ -42,11 +42,15 @@ class StopRequest:
 
 @contextlib.contextmanager
 def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = True) -> Iterator[None]:
-    """SIGINT, SIGTERM, SIGHUP and SIGUSR1 ask for the end; another one ends the process, whose files are whole.
+    """Turn SIGINT, SIGTERM, SIGHUP and SIGUSR1 into a request to stop. A second signal ends the process.
 
-    SIGHUP and SIGUSR1 do so unless they are ignored. If `interactive`, a second SIGINT raises KeyboardInterrupt
-    instead. If the process `speaks` for its job, it says so when the end after a SIGINT is slow to come. Only the main
-    thread can hear signals: in another, this does nothing.
+    SIGHUP and SIGUSR1 are left alone if they are ignored. Only the main thread can hear signals, so in another this
+    does nothing.
+
+    Args:
+        stop: Is called with the name of the first signal.
+        interactive: Whether a second SIGINT raises KeyboardInterrupt instead of ending the process.
+        speaks: Whether this process says so when the end after a SIGINT is slow to come.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -55,28 +59,28 @@ def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = Tru
     # Ignored by nohup, so that a run outlives its terminal; and by jobs/outlive.sh: MPICH's launcher tells survivors of
     # another's death by it.
     numbers += [n for n in (signal.SIGHUP, signal.SIGUSR1) if signal.getsignal(n) != signal.SIG_IGN]
-    heard, told = os.pipe()
-    os.set_blocking(told, False)
+    read_end, write_end = os.pipe()
+    os.set_blocking(write_end, False)
 
     def listen() -> None:
         # Python runs a handler between two steps of its own: not while the main thread waits within a library.
         asked = False
-        while found := os.read(heard, 64):
-            numbers_found = set(found) & set(numbers)
-            if asked and (fatal := numbers_found - ({signal.SIGINT} if interactive else set())):
+        while received := os.read(read_end, 64):
+            arrived = set(received) & set(numbers)
+            if asked and (fatal := arrived - ({signal.SIGINT} if interactive else set())):
                 _native.exit_rank(128 + min(fatal))
-            if numbers_found:
+            if arrived:
                 asked = True
-                stop(signal.Signals(min(numbers_found)).name)
-                # What has poll then belongs to the first, however late this thread is.
+                stop(signal.Signals(min(arrived)).name)
+                # What has arrived by then belongs to the first, however late this thread is.
                 time.sleep(TWICE_WITHIN_S)
-                os.set_blocking(heard, False)
+                os.set_blocking(read_end, False)
                 with contextlib.suppress(BlockingIOError):
-                    os.read(heard, 4096)
-                os.set_blocking(heard, True)
-                if speaks and signal.SIGINT in numbers_found and not _is_readable(heard, ACKNOWLEDGE_AFTER_S):
+                    os.read(read_end, 4096)
+                os.set_blocking(read_end, True)
+                if speaks and signal.SIGINT in arrived and not _is_readable(read_end, ACKNOWLEDGE_AFTER_S):
                     output.complain(ACKNOWLEDGEMENT)
-        os.close(heard)
+        os.close(read_end)
 
     heard_at_s: list[float] = []
 
@@ -91,23 +95,23 @@ def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = Tru
     in_c = {number: ctypes.create_string_buffer(SIGACTION_BYTES) for number in numbers}
     for number, action in in_c.items():
         sigaction(number, None, action)
-    fd_before = signal.set_wakeup_fd(told, warn_on_full_buffer=False)
+    fd_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     listener = threading.Thread(target=listen, name="signals", daemon=True)
     listener.start()
     before = {number: signal.signal(number, handle) for number in numbers}
     for number in numbers:
         _keep(number)
-    _told[:] = [told]
+    _wakeup_fds[:] = [write_end]
     try:
         yield
     finally:
         _ours.clear()
-        _told.clear()
+        _wakeup_fds.clear()
         for number, handler in before.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
             sigaction(number, in_c[number], None)
         signal.set_wakeup_fd(fd_before)
-        os.close(told)
+        os.close(write_end)
         listener.join(0.05)
 
 
@@ -129,31 +133,31 @@ def settle() -> None:
 
 
 def hear_again() -> None:
-    """Hear signals again where an environment has put handlers of its own, with a warning for the first time.
+    """Restore the handlers that an environment has replaced, with a warning the first time. Main thread only.
 
-    Those with a window or an event loop do that. Cheap enough for every update. Main thread only.
+    Environments with a window or an event loop replace them. This is cheap enough for every update.
     """
-    if (taken := _take_back()) and not _warned:
+    if (replaced := _take_back()) and not _warned:
         _warned.append(True)
         log.warning(
-            "the environment has taken %s, which gala-mpi needs to exit cleanly: handlers restored", ", ".join(taken)
+            "the environment has taken %s, which gala-mpi needs to exit cleanly: handlers restored", ", ".join(replaced)
         )
 
 
 def _take_back() -> list[str]:
-    """Put back what `heard_by` listens with, where other code has replaced it; the names of these signals."""
-    taken = [number for number, handler in _ours.items() if _handler(number) != handler]
-    for number in taken:
+    """Restore the handlers of `heard_by` that other code has replaced, and return the names of their signals."""
+    replaced = [number for number, handler in _ours.items() if _handler(number) != handler]
+    for number in replaced:
         signal.signal(number, _ours[number][0])
         # With all that C knows of it: another library's handler that calls ours, say.
         _native.restore_handler(number)
-    if _told:
-        signal.set_wakeup_fd(_told[0], warn_on_full_buffer=False)
-    return [signal.Signals(number).name for number in taken]
+    if _wakeup_fds:
+        signal.set_wakeup_fd(_wakeup_fds[0], warn_on_full_buffer=False)
+    return [signal.Signals(number).name for number in replaced]
 
 
 def _handler(number: int) -> tuple[Any, int]:
-    """What a signal does: the function of Python, and the one in C that calls it, which a library may replace."""
+    """Return a signal's handler in Python, and the one in C that calls it, which a library may replace."""
     # signal.getsignal formats and catches an error for each function, which takes some microseconds.
     return _signal.getsignal(number), _native.handler_of(number)
 
@@ -164,12 +168,12 @@ def _keep(number: int) -> None:
 
 
 _ours: dict[int, tuple[Any, int]] = {}
-_told: list[int] = []
+_wakeup_fds: list[int] = []
 _warned: list[bool] = []
 
 
 def _forget() -> None:
-    """In a child of fork, such as a simulator in a process of its own: its signals are not the parent's."""
+    """Drop the parent's handlers in a child of fork, such as a simulator in a process of its own."""
     if _ours:
         signal.set_wakeup_fd(-1)
         for number in _ours:

@@ -6,10 +6,10 @@ collective call in a simulator's method finds all ranks of the group.
 
 | who | says | when |
 | --- | --- | --- |
-| leader | a `Call`, then makes it too | the learner calls a simulator |
+| leader | a `SolverCall`, then makes it too | the learner calls a simulator |
 | leader | None | it has had nothing to say for some seconds: it learns, and is not dead |
 | leader | the exit code | the run is over; once more when all ranks of all groups have come to this |
-| follower | a `Failure` | a call has raised there, and perhaps nowhere else; it makes no more of them |
+| follower | a `FollowerFailure` | a call has raised there, and perhaps nowhere else; it makes no more of them |
 | follower | a text | it was asked to stop, for this reason; once. The leader hears of it with its next call |
 
 After a failure the solver may wait for that follower for ever, within MPI. So the leader makes its calls in a thread:
@@ -68,8 +68,8 @@ class SolverComm(MPI.Intracomm):
 
 
 @dataclass(frozen=True)
-class Call:
-    """A method of a simulator, by the simulator's number; `MAKE` makes it, of a configuration."""
+class SolverCall:
+    """A call of a method of the simulator with this number. The method `MAKE` makes it from a configuration."""
 
     simulator: int
     method: str
@@ -82,17 +82,17 @@ class Call:
 
 
 @dataclass(frozen=True)
-class Failure:
-    """What a follower says of a call that has raised there."""
+class FollowerFailure:
+    """A follower's report of a call that has raised there."""
 
-    call: Call
+    call: SolverCall
     rank: int
     error: str
     stack: str
 
 
 class StackOfAnotherRank(Exception):
-    """The text is what a traceback would have shown there."""
+    """The traceback, as text, of an error on another rank."""
 
 
 class Copies:
@@ -102,7 +102,7 @@ class Copies:
         self._comm = comm
         self._envs: dict[int, gymnasium.Env[Any, Any]] = {}
 
-    def make(self, call: Call) -> Any:
+    def make(self, call: SolverCall) -> Any:
         """Make the call on this rank, and return what it gives."""
         if call.method != MAKE:
             return getattr(self._envs[call.simulator], call.method)(*call.args, **call.options)
@@ -113,35 +113,39 @@ class Copies:
 
 
 class Leader:
-    """The simulators of a group, seen by its learner. Every method is local, and has the followers do their part."""
+    """The simulators of a group, as its learner sees them. Each method has the followers do their part."""
 
     def __init__(self, comm: MPI.Intracomm, timeout_s: float, stop: StopRequest) -> None:
-        self._comm, self._copies, self._timeout_s, self._stop = comm, Copies(comm), timeout_s, stop
+        self._comm = comm
+        self._copies = Copies(comm)
+        self._timeout_s = timeout_s
+        self._stop = stop
         self._numbers: dict[tuple[bool, int], int] = {}
         self.in_step = True
         """Whether all ranks have made the same calls, as far as is known. After an error none is made any more."""
-        self._todo: SimpleQueue[tuple[Call | int, Future[Any]]] = SimpleQueue()
+        self._todo: SimpleQueue[tuple[SolverCall | int, Future[Any]]] = SimpleQueue()
         Thread(target=self._work, name="solver", daemon=True).start()
 
     def make(self, config: EnvironmentConfig) -> gymnasium.Env[Any, Any]:
-        """An environment on all ranks of the group, which is given a communicator of theirs as `comm`."""
+        """Make an environment on all ranks of the group. It gets a communicator of theirs as `comm`."""
         if not self.in_step:
             raise SimulatorError("a simulator cannot be rebuilt after an error on one of the ranks that share it")
         instance = current_instance()
         number = self._numbers.setdefault((instance.evaluation, instance.index), len(self._numbers))
-        env = self.call(Call(number, MAKE, (config,), {"instance": instance}))
+        env = self.call(SolverCall(number, MAKE, (config,), {"instance": instance}))
         return (AgentsOnAllRanks if isinstance(env, MultiAgentEnv) else OnAllRanks)(env, self, number)
 
-    def call(self, call: Call) -> Any:
-        """What a call gives on this rank. Raises what it raises here; SimulatorError if it has failed elsewhere.
+    def call(self, call: SolverCall) -> Any:
+        """Make a call on all ranks of the group, and return this rank's result.
 
-        It may take for ever: the learner has a limit for its simulators.
+        It raises what the call raises here, or SimulatorError if it has failed on a follower. It has no deadline of its
+        own, since the learner has one for its simulators.
         """
         answer = self._begin(call)
         try:
             while not wait([answer], LOOK_EVERY_S).done:
                 self._hear_followers()
-            found = answer.result()
+            result = answer.result()
             self._hear_followers()
         except MpiError as error:
             # Of the solver's communicator, not of the run's: the others can end in order.
@@ -150,12 +154,11 @@ class Leader:
         except BaseException:
             self.in_step = False
             raise
-        return found
+        return result
 
     def end(self, code: int) -> bool:
-        """Tell the followers the run's exit code; False if some rank of the group does not come to that.
-
-        The second time they leave.
+        """Send the followers the run's exit code, and return whether all have received it. The second time
+        they leave.
         """
         answer = self._begin(code)
 
@@ -170,43 +173,44 @@ class Leader:
 
         return wait_until(done, self._timeout_s if self.in_step else PATIENCE_AFTER_ERROR_S)
 
-    def _begin(self, todo: Call | int) -> Future[Any]:
+    def _begin(self, todo: SolverCall | int) -> Future[Any]:
         answer: Future[Any] = Future()
         self._todo.put((todo, answer))
         return answer
 
     def _hear_followers(self) -> None:
         while self._comm.Iprobe():
-            said: Failure | Entry | str = self._comm.recv()
-            if isinstance(said, Entry):
+            message: FollowerFailure | Entry | str = self._comm.recv()
+            if isinstance(message, Entry):
                 # That rank has printed it.
-                note(said)
+                note(message)
                 continue
-            if isinstance(said, str):
-                self._stop(said)
+            if isinstance(message, str):
+                self._stop(message)
                 continue
-            where = f"rank {said.rank} of the {self._comm.size} that share it"
-            raise SimulatorError(f"{said.call} has failed on {where} ({said.error})") from StackOfAnotherRank(
-                f"\n{said.stack}"
+            where = f"rank {message.rank} of the {self._comm.size} that share it"
+            raise SimulatorError(f"{message.call} has failed on {where} ({message.error})") from StackOfAnotherRank(
+                f"\n{message.stack}"
             )
 
     def _work(self) -> None:
-        """Say what is to be done, and do it; until the exit code has been said twice."""
-        todo: Call | int | None = None
+        """Send each call to the followers and make it here, until the exit code has been sent twice."""
+        todo: SolverCall | int | None = None
         codes = 0
         while codes < 2:
             try:
                 todo, answer = self._todo.get(timeout=ALIVE_EVERY_S)
             except Empty:
                 # Nobody waits for the answer. What goes wrong here goes wrong again with the next call.
-                todo, answer = None, Future()
+                todo = None
+                answer = Future()
             try:
                 for follower in range(1, self._comm.size):
                     self._comm.send(todo, follower)
                 if isinstance(todo, int):
                     codes += 1
                     self._comm.Barrier()
-                answer.set_result(self._copies.make(todo) if isinstance(todo, Call) else None)
+                answer.set_result(self._copies.make(todo) if isinstance(todo, SolverCall) else None)
             # Whatever a user's code raises goes to the learner, which knows what to do with it.
             except BaseException as error:
                 answer.set_exception(error)
@@ -217,34 +221,40 @@ class OnAllRanks(gymnasium.Wrapper[Any, Any, Any, Any]):
 
     def __init__(self, env: gymnasium.Env[Any, Any], leader: Leader, number: int) -> None:
         super().__init__(env)
-        self._leader, self._number = leader, number
+        self._leader = leader
+        self._number = number
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
         """Begin an episode."""
-        return self._leader.call(Call(self._number, "reset", (), {"seed": seed, "options": options}))
+        return self._leader.call(SolverCall(self._number, "reset", (), {"seed": seed, "options": options}))
 
     def step(self, action: Any) -> Any:
         """Take an action."""
-        return self._leader.call(Call(self._number, "step", (action,)))
+        return self._leader.call(SolverCall(self._number, "step", (action,)))
 
     def close(self) -> None:
-        """Close it; after an error there is no saying which ranks would come to that."""
+        """Close the simulator, unless an error has left it open which ranks would take part."""
         if self._leader.in_step:
-            self._leader.call(Call(self._number, "close"))
+            self._leader.call(SolverCall(self._number, "close"))
 
 
 class AgentsOnAllRanks(MultiAgentEnv):
-    """The same for agents that share a policy."""
+    """A simulator of several agents whose methods are called on all ranks of its group."""
 
     def __init__(self, agents: MultiAgentEnv, leader: Leader, number: int) -> None:
-        self._agents, self._leader, self._number = agents, leader, number
-        self.env, self.names, self.metadata = agents.env, agents.names, agents.metadata
-        self.observation_space, self.action_space = agents.observation_space, agents.action_space
+        self._agents = agents
+        self._leader = leader
+        self._number = number
+        self.env = agents.env
+        self.names = agents.names
+        self.metadata = agents.metadata
+        self.observation_space = agents.observation_space
+        self.action_space = agents.action_space
 
     def _call(self, method: str, **options: Any) -> Any:
-        found = self._leader.call(Call(self._number, method, (), options))
+        result = self._leader.call(SolverCall(self._number, method, (), options))
         self.present = self._agents.present
-        return found
+        return result
 
     def begin(self, seed: int | None) -> Any:
         """Begin an episode."""
@@ -261,14 +271,20 @@ class AgentsOnAllRanks(MultiAgentEnv):
 
 
 def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: StopRequest, heard: WarningLog) -> int:
-    """Make the calls of this group's leader until the run is over; returns its exit code.
+    """Make the calls of this group's leader until the run is over, and return its exit code.
 
-    `timeout_s` is the leader's limit for its simulators. The process ends by itself only if the leader is dead.
-    The warnings that are `heard` go to the leader, which has the metrics.
+    Args:
+        comm: The ranks of the group.
+        watchdog: Ends the process if the leader is dead.
+        timeout_s: The leader's limit for a call of its simulators.
+        stop: A request to stop is passed on to the leader.
+        heard: This rank's warnings, which go to the leader, since that has the metrics.
     """
     unsent: deque[Entry] = deque()
     heard.forward(unsent.append)
-    copies, failed, passed_on = Copies(comm), False, False
+    copies = Copies(comm)
+    failed = False
+    passed_on = False
     code: int | None = None
     own_reaper().open()
     limit_s = SILENT_FOR_S + timeout_s
@@ -280,20 +296,20 @@ def follow(comm: MPI.Intracomm, watchdog: Watchdog, timeout_s: float, stop: Stop
             while unsent and code is None:
                 comm.send(unsent.popleft(), 0)
             wait_until(comm.Iprobe, math.inf)
-            told: Call | int | None = comm.recv()
-            if isinstance(told, int):
+            message: SolverCall | int | None = comm.recv()
+            if isinstance(message, int):
                 comm.Barrier()
                 if code is not None:
                     own_reaper().close()
                     return code
-                code = told
-            elif told is not None and not failed:
-                failed = not _made(copies, told, comm)
+                code = message
+            elif message is not None and not failed:
+                failed = not _made(copies, message, comm)
         hear_again()
 
 
-def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
-    """Make a call of the leader's; whether it has worked. Else the leader is told."""
+def _made(copies: Copies, call: SolverCall, comm: MPI.Intracomm) -> bool:
+    """Make a call of the leader's, and return whether it has worked. A failure is sent to the leader."""
     try:
         if call.method == MAKE:
             # It imports what the configuration names, as it has done on the leader.
@@ -303,7 +319,9 @@ def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
         with own_reaper(), user_code(lambda: str(call)):
             copies.make(call)
     except Exception as error:
-        comm.send(Failure(call, comm.rank, summary(error), "".join(traceback.format_exception(error)).strip()), 0)
+        comm.send(
+            FollowerFailure(call, comm.rank, summary(error), "".join(traceback.format_exception(error)).strip()), 0
+        )
         return False
     return True
 
@@ -311,14 +329,24 @@ def _made(copies: Copies, call: Call, comm: MPI.Intracomm) -> bool:
 def in_groups(
     comm: MPI.Intracomm,
     config: EnvironmentConfig,
+    learn: Callable[[MPI.Intracomm, MakeEnv], int],
+    *,
     watchdog: Watchdog,
     stop: StopRequest,
     at_end: list[Callable[[int], None]],
-    learn: Callable[[MPI.Intracomm, MakeEnv], int],
 ) -> int:
-    """The run's exit code, by `learn(leaders, make)` on the first rank of each group. The others follow. Collective.
+    """Divide the ranks into groups that each share their simulators, and return the run's exit code. Collective.
 
-    What it adds to `at_end` must be told the code before MPI ends. Raises UsageError if threads may not call MPI.
+    Args:
+        comm: All ranks of the run.
+        config: The settings of the environment.
+        learn: Trains on the first rank of each group. It gets these leaders, and the function that makes a simulator.
+        watchdog: Bounds the waits for other ranks.
+        stop: Is set by a signal to any rank of the group.
+        at_end: Gets a function that must be called with the exit code before MPI ends.
+
+    Raises:
+        UsageError: Threads may not call MPI.
     """
     if not may_call_from_threads():
         fix = thread_level("less", 2, library_version(), os.environ).fix

@@ -19,7 +19,7 @@ from gala_mpi.train.control.saving import CheckpointSchedule
 from gala_mpi.train.control.stopping import StopRule
 from gala_mpi.train.control.tally import RankRecorder
 from gala_mpi.train.coordination.handover import StateLock
-from gala_mpi.train.evaluation.stages import Stages
+from gala_mpi.train.evaluation.stages import ReturnStages
 from gala_mpi.train.rank import Position, RankDeadlines
 from gala_mpi.train.records.gauges import Gauges
 
@@ -61,7 +61,7 @@ class Trainer:
     """Decides when one is written."""
     callbacks: Dispatcher
     """The built-in callbacks, followed by the user's."""
-    stages: Stages
+    stages: ReturnStages
     """Sums the returns in each tenth of the run, to judge it at its end."""
     gauges: Gauges
     """Samples memory, devices and energy."""

@@ -1,4 +1,4 @@
-"""Curves for TensorBoard that a run writes: a resumed one replaces what was lost, and no disk ends a run."""
+"""TensorBoardCurves for TensorBoard that a run writes: a resumed one replaces what was lost, and no disk ends a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from gala_mpi.train.records.curves import Curves
+from gala_mpi.train.records.curves import TensorBoardCurves
 
 METRICS: Any = SimpleNamespace(levels={"entropy": 0.5, "clip_fraction": math.nan}, take_latest=dict)
 
@@ -26,7 +26,7 @@ def test_each_point_is_read_at_once_and_a_resumed_run_replaces_what_was_lost(
     events = EventAccumulator(str(tmp_path))
     for begin, returns, second in ((0, 1.0, 1e9), (200, 2.0, 1e9 + 60)):
         monkeypatch.setattr("time.time", lambda second=second: second)
-        curves = Curves(tmp_path, 0.0, begin, METRICS)
+        curves = TensorBoardCurves(tmp_path, 0.0, begin, METRICS)
         for steps in range(begin + 100, begin + 301, 100):
             curves.show(overview(steps, returns))
             # As TensorBoard does, while the run goes on.
@@ -42,8 +42,8 @@ def test_each_point_is_read_at_once_and_a_resumed_run_replaces_what_was_lost(
 
 def test_a_run_goes_on_without_what_cannot_be_written(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "file").write_text("")
-    curves = Curves(tmp_path / "file", 0.0, 0, METRICS)
+    curves = TensorBoardCurves(tmp_path / "file", 0.0, 0, METRICS)
     assert curves.due()
     curves.show(overview(100))
-    assert not curves.due() and "goes on without curves" in caplog.text
+    assert not curves.due() and "continues without curves" in caplog.text
     curves.close(overview(200))

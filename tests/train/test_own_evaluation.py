@@ -15,7 +15,7 @@ from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 from gala_mpi.train.evaluation.own_simulator import EpisodeRequest, OwnSimulator
-from gala_mpi.train.evaluation.pool import Pool
+from gala_mpi.train.evaluation.pool import EpisodePool
 from gala_mpi.train.evaluation.verdict import is_like_eval
 from gala_mpi.train.settings.checks import read_settings
 from gala_mpi.train.settings.own_simulators import evaluates_on_own
@@ -25,7 +25,7 @@ STILL = np.zeros((1, 1), np.float32)
 
 @pytest.mark.parametrize(("ranks", "conditions", "episodes"), [(32, 1, 10), (5, 2, 7), (1, 1, 3)])
 def test_each_condition_gets_its_episodes_and_the_ranks_take_turns(ranks, conditions, episodes):
-    pool = Pool(ranks, conditions, episodes, ())
+    pool = EpisodePool(ranks, conditions, episodes, ())
     shares = np.array([[pool.share(evaluation, rank) for rank in range(ranks)] for evaluation in range(1, 9)])
     for condition in range(conditions):
         own = shares[:, condition::conditions]
@@ -34,7 +34,7 @@ def test_each_condition_gets_its_episodes_and_the_ranks_take_turns(ranks, condit
 
 
 def test_an_evaluation_waits_for_all_but_lost_and_ended_ranks_and_weighs_conditions_alike():
-    pool = Pool(4, 2, 2, ("lift",))
+    pool = EpisodePool(4, 2, 2, ("lift",))
     episodes = [PlayedEpisode(0, float(rank), 5, cut=False, values={"lift": 2.0} if rank else {}) for rank in range(3)]
     for rank in (2, 1, 0):
         pool.add(pool.rows(rank, [(1, episodes[rank])]))

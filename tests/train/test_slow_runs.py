@@ -7,8 +7,8 @@ from conftest import SUPPORT
 
 from gala_mpi.diagnostics.watch.view import number
 from gala_mpi.settings import RunConfig
-from gala_mpi.train.records.monitor import Monitor
-from gala_mpi.train.records.pace import Pace
+from gala_mpi.train.records.monitor import ProgressLine
+from gala_mpi.train.records.pace import SpeedEstimate
 
 PROGRAM = str(SUPPORT / "programs" / "chains.py")
 
@@ -30,7 +30,7 @@ def test_steps_count_as_they_happen_and_outlast_a_resume(one_mpi, tmp_path, size
 
 @pytest.mark.parametrize("step_s", [0.05, 2, 300])
 def test_the_speed_is_true_between_steps_and_falls_when_they_cease(step_s):
-    pace = Pace(100.0, 5000, simulators=8)
+    pace = SpeedEstimate(100.0, 5000, simulators=8)
     for step in range(1, 2000):
         pace.note(100 + step * step_s, 5000 + 8 * step)
         pace.note(100 + (step + 0.5) * step_s, 5000 + 8 * step)
@@ -44,7 +44,7 @@ def test_watch_does_not_round_a_slow_speed_to_zero():
 
 @pytest.mark.parametrize(("steps", "ending"), [(32, "0:00:10 left"), (64, "finishing"), (128, "finishing")])
 def test_the_progress_line_gives_no_time_for_an_update_that_goes_past_the_budget(steps, ending):
-    pace = Pace(0.0, 0, simulators=16)
+    pace = SpeedEstimate(0.0, 0, simulators=16)
     pace.note(10.0, steps)
-    monitor = Monitor(RunConfig(total_steps=64), 1.0, 0.0, pace)
+    monitor = ProgressLine(RunConfig(total_steps=64), 1.0, 0.0, pace)
     assert monitor.line(SimpleNamespace(agent_steps=steps, averaged=0, staleness=0), 10.0).endswith(ending)

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import torch
 
 from gala_mpi.control.disturbed import disturbance_lines
 from gala_mpi.control.rate_limit import limit_lines
 from gala_mpi.envs.conditions import condition_lines
-from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import MakeEnv
 from gala_mpi.errors import UsageError
@@ -62,7 +61,7 @@ from gala_mpi.train.coordination.handover import StateLock, UnlockingSimulators
 from gala_mpi.train.evaluation.evaluator import evaluating_ranks, make_runner
 from gala_mpi.train.evaluation.periodic import EvaluationOnNewSimulators
 from gala_mpi.train.evaluation.pooled import EvaluationOnOwnSimulators
-from gala_mpi.train.evaluation.stages import Stages
+from gala_mpi.train.evaluation.stages import ReturnStages
 from gala_mpi.train.process_state import take_process_back
 from gala_mpi.train.rank import Position, RankDeadlines, StartingPoint
 from gala_mpi.train.records.journal import Journal
@@ -200,7 +199,7 @@ def _build_around(
     flat = model.flat
     if spec_for(config.learner.algorithm).records_transitions(config):
         on_all_ranks(comm, lambda: transcribe(config, simulators, info.segment, comm.rank))
-    unlocking = cast("Simulators", UnlockingSimulators(simulators, lock))
+    unlocking = UnlockingSimulators(simulators, lock)
     normalised, statistics = on_all_ranks(comm, lambda: with_statistics(config, unlocking, model.actor, info))
     moments = moments_of(normalised)
     stopwatch = Stopwatch(torch.cuda.synchronize if config.run.profile and device.type == "cuda" else None)
@@ -357,7 +356,7 @@ def _build_around(
         checkpointer=checkpointer,
         checkpoints=checkpoints,
         callbacks=callbacks,
-        stages=Stages(
+        stages=ReturnStages(
             config, start, simulators=simulators.count, stop_rule=stop_rule, checkpointer=checkpointer, lock=lock
         ),
         gauges=gauges,

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 def device_for(config: TrainConfig, networks: Networks) -> str:
-    """--device, with "cpu" for "auto" if the networks are small and dense: a GPU would mostly wait for them. Local."""
+    """Return --device, with "cpu" for "auto" if the networks are small and dense, since a GPU would mostly wait."""
     if not spec_for(config.learner.algorithm).gpus:
         return "cpu"
     if config.run.device != "auto" or config.exchange.delivery == "device":
@@ -39,9 +39,9 @@ def device_for(config: TrainConfig, networks: Networks) -> str:
 def choose_device(
     comm: Intracomm, asked: str, trial: Callable[[torch.device], str | None] | None = None
 ) -> torch.device:
-    """The device of this rank; a node's ranks are spread over its GPUs. Collective.
+    """Choose this rank's device, spreading a node's ranks over its GPUs. Collective.
 
-    A GPU must run a kernel, and its `trial` must find no fault. Otherwise "auto" warns and takes the CPU, and "cuda"
+    A GPU must run a kernel, and its `trial` must find no error. Otherwise "auto" warns and takes the CPU, and "cuda"
     raises ConfigError.
     """
     node = platform.node()

@@ -1,4 +1,4 @@
-"""--init-from for a learner that has a model of the plant: what the trained run's model was made of. Local."""
+"""--init-from for a learner that has a model of the plant: what the trained run's model was made of."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ log = logging.getLogger(__name__)
 def load_inherited(
     config: TrainConfig, spaces: Spaces, resumption: Resumption | None
 ) -> tuple[Inherited | None, list[str]]:
-    """Return it, if the algorithm has a use for it, and a line on it. What cannot be read is a warning."""
+    """Load the data of --init-from's model of the plant, if the algorithm has one, and return it with a line on it.
+
+    What cannot be read is a warning.
+    """
     source = config.run.init_from
     most = spec_for(config.learner.algorithm).inherited_transitions
     if source is None or not most:

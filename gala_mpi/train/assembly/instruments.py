@@ -22,7 +22,7 @@ from gala_mpi.runs.resume import Resumption
 from gala_mpi.runs.run_folder import RunInfo, rank_file
 from gala_mpi.settings import TrainConfig
 from gala_mpi.train.rank import StartingPoint
-from gala_mpi.train.records.gauges import Device, Gauges, gpus, processors, uuid_of
+from gala_mpi.train.records.gauges import GaugedDevice, Gauges, gpu_uuid, gpus, processors
 from gala_mpi.train.records.host import host
 from gala_mpi.train.records.journal import Journal
 from gala_mpi.train.records.metrics import package_versions
@@ -79,7 +79,7 @@ def open_metrics_file(
         attributes["mixing"] = dict(enumerate(exchange.topology.rounds(comm.rank)))
     if info.segment:
         attributes["resumed"] = _describe_resume(start, resumption, comm.size)
-    if (threshold := kind_of(config.environment).reward_threshold()) is not None:
+    if (threshold := kind_of(config.environment).describe().reward_threshold) is not None:
         attributes["reward_threshold"] = threshold
 
     def create() -> Recorder:
@@ -120,10 +120,10 @@ def start_gauges(
         journal: Gets the samples.
         every_s: The seconds between two samples.
     """
-    uuids = comm.allgather(uuid_of(device))
+    uuids = comm.allgather(gpu_uuid(device))
     on_node = {uuid for uuid, leader in zip(uuids, leaders, strict=True) if uuid and leader == comm.rank}
 
-    def find_devices() -> list[Device]:
+    def find_devices() -> list[GaugedDevice]:
         return [*gpus(sorted(on_node)), *processors()]
 
     return Gauges(journal, every_s, find_devices if leaders[comm.rank] == comm.rank else None)

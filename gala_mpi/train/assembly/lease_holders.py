@@ -1,4 +1,4 @@
-"""Which ranks renew the lease beside the logging rank. Local."""
+"""Which ranks renew the lease beside the logging rank."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ HOLDERS_OF_A_NODE = 2
 
 
 def lease_holders(leaders: Sequence[int]) -> set[int]:
-    """The ranks that renew the lease, given the lowest rank of each rank's node.
+    """Choose the ranks that renew the lease beside the logging rank, given the lowest rank on each rank's node.
 
-    They are on three nodes at most: a parallel file system passes the file's lock among all nodes that touch it.
+    They are on three nodes at most, since a parallel file system passes the file's lock among all nodes that touch it.
     """
     nodes = sorted(set(leaders))
     holders: set[int] = set()

@@ -39,13 +39,15 @@ Networks = tuple[Policy, torch.nn.Module | None]
 
 
 def set_up_process(config: TrainConfig, threads: int) -> None:
-    """Set what holds for the whole process, and take back what environments have set."""
+    """Set torch's threads, and restore what environments have changed in the process."""
     take_process_back()
-    torch.set_num_threads(requested_threads() or kind_of(config.environment).network_threads(threads))
+    # Only networks for Atari's frames gain from more than one thread.
+    has_frames = kind_of(config.environment).traits.frames_per_step
+    torch.set_num_threads(requested_threads() or (threads if has_frames else 1))
 
 
 def draw_networks(config: TrainConfig, simulators: Simulators) -> Networks:
-    """The actor and the auxiliary networks, on the CPU. Local. Raises ConfigError."""
+    """Initialise the actor and the auxiliary networks on the CPU. Raises ConfigError."""
     # One stream for each use: parameters from the seed alone, simulators and actions by rank.
     algorithm = algorithm_class(config.learner.algorithm)
     generator = drawn_by(config.run.seed)
@@ -56,7 +58,7 @@ def draw_networks(config: TrainConfig, simulators: Simulators) -> Networks:
 
 
 def make_networks(config: TrainConfig, comm: Intracomm, simulators: Simulators) -> Networks:
-    """Those, checked and the same on all ranks. Collective."""
+    """Initialise the networks, which are the same on all ranks, and check a user's own. Collective."""
 
     def make() -> Networks:
         actor, auxiliary = draw_networks(config, simulators)
@@ -71,25 +73,32 @@ def make_networks(config: TrainConfig, comm: Intracomm, simulators: Simulators) 
 def with_statistics(
     config: TrainConfig, simulators: Simulators, policy: Policy, info: RunInfo | None = None
 ) -> tuple[Simulators, Moments]:
-    """The normalised simulators, and the algorithm's statistics; the policy gets its part too. Raises ConfigError.
+    """Wrap the simulators in their normalisation, and return them with the algorithm's own running statistics.
 
-    The ranks of the run `info` warn of outliers only once among them.
+    Args:
+        config: The run's settings.
+        simulators: The simulators as the policy sees them.
+        policy: Gets the statistics of the pixels, if it normalises frames.
+        info: The run, whose ranks then warn of outliers only once among them.
+
+    Raises:
+        ConfigError: The observations cannot be normalised as the settings ask.
     """
     pixels = pixels_of(config.environment, simulators.observations)
     means = algorithm_class(config.learner.algorithm).count_statistics(config, policy)
     history = HistoryLayout.of(config.environment, simulators.observations, simulators.actions)
-    shown = normalised(
+    normalised_simulators = normalised(
         simulators, config.learner, pixels + means, lambda key: info is None or _is_first(info, key), history
     )
-    own = moments_of(shown).shape[1] - pixels - means
-    _, of_pixels, of_layers = np.split(moments_of(shown), [own, own + pixels], axis=1)
+    own = moments_of(normalised_simulators).shape[1] - pixels - means
+    _, of_pixels, of_layers = np.split(moments_of(normalised_simulators), [own, own + pixels], axis=1)
     if pixels:
         normalise_frames(policy, simulators.observations, of_pixels)
-    return shown, of_layers
+    return normalised_simulators, of_layers
 
 
 def _is_first(info: RunInfo, key: str) -> bool:
-    """Whether this rank is the first of this start to warn of `key`: it makes an empty file, which nobody reads."""
+    """Return whether this rank is the first of this segment to warn of `key`, by creating an empty file."""
     try:
         (info.folder / f".warned-of-{key}-{info.segment}").touch(exist_ok=False)
     except OSError as error:
@@ -100,7 +109,14 @@ def _is_first(info: RunInfo, key: str) -> bool:
 def choose_precision(
     config: TrainConfig, comm: Intracomm, algorithm: Algorithm, device: torch.device
 ) -> tuple[torch.dtype, list[str]]:
-    """The number format of this rank's network, and a line on what all ranks have chosen, if they have. Collective."""
+    """Return the number format of this rank's network, with a line on all ranks' if it was open. Collective.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        algorithm: Times its network in bfloat16.
+        device: The device of the network.
+    """
     if config.learner.precision != "auto":
         return getattr(torch, config.learner.precision), []
     speed = on_all_ranks(comm, lambda: within_memory(algorithm.speed_of_bfloat16) if device.type == "cpu" else None)
@@ -110,14 +126,22 @@ def choose_precision(
 def start_algorithm(
     config: TrainConfig, algorithm: Algorithm, stream: list[int], device: torch.device, dtype: torch.dtype
 ) -> None:
-    """Have the algorithm begin an episode in every simulator. Raises ConfigError if one cannot begin."""
+    """Have the algorithm begin an episode in every simulator. Raises ConfigError if one cannot begin.
+
+    Args:
+        config: The run's settings.
+        algorithm: The algorithm, not yet started.
+        stream: The entropy from which the seeds of the simulators and of the actions are derived.
+        device: The device on which actions are sampled.
+        dtype: The precision in which the network computes.
+    """
     seed, action_seed = seeds_of(stream)
     with refused(config.environment.env):
         within_memory(lambda: algorithm.start(seed, torch.Generator(device).manual_seed(action_seed), dtype))
 
 
 def within_memory(make: Callable[[], T]) -> T:
-    """What `make` gives. Raises UsageError if there is no memory for it."""
+    """Call `make`, and turn a lack of memory into a UsageError."""
     try:
         return make()
     except SimulatorError:

@@ -36,7 +36,7 @@ from gala_mpi.units import count_of, in_units
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-# Under all-reduce each rank replays a part, which is dealt out in stretches of so many steps.
+# Under all-reduce each rank replays a part, which is dealt out in stretches of this number of steps.
 STRETCH = 32
 # MPI counts the bytes of a message in an int.
 MOST_LOADED_BYTES = 2 * 10**9
@@ -55,7 +55,15 @@ class _Own(NamedTuple):
 
 
 class TransitionLoader:
-    """The run's own transitions on disk and those of --replay-from, which are read only if the algorithm asks."""
+    """Reads the run's own transitions and those of --replay-from, if the algorithm asks for them.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        info: The run's folder and segment.
+        spaces: The spaces that the transitions must have.
+        resumption: The checkpoints that this rank resumes from, if any.
+    """
 
     def __init__(
         self, config: TrainConfig, comm: Intracomm, info: RunInfo, spaces: Spaces, resumption: Resumption | None
@@ -70,7 +78,7 @@ class TransitionLoader:
         """What the run's first lines say of the loaded transitions."""
 
     def load(self) -> Earlier:
-        """Read as many as the algorithm has room for. Collective. Raises UsageError on all ranks."""
+        """Read as many transitions as the algorithm has room for. Collective. Raises UsageError on all ranks."""
         earlier = self._for_replay()
         read = partial(load_inherited, self._config, self._spaces, self.resumption)
         inherited, lines = on_first_rank(self._comm, read)
@@ -110,8 +118,8 @@ class TransitionLoader:
         paths = listing.paths
         mine = {(segment, rank) for segment, rank in paths if rank % comm.size == comm.rank}
         wanted = sorted(mine | (_lineage(listing.sizes, comm.rank) & paths.keys()) if exchange == "none" else mine)
-        found = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
-        files = on_all_ranks(comm, lambda: {key: file for key, file in found.items() if has_spaces(file)})
+        examined = on_all_ranks(comm, lambda: {key: file for key in wanted if (file := examine_file(paths[key]))})
+        files = on_all_ranks(comm, lambda: {key: file for key, file in examined.items() if has_spaces(file)})
         outdated = [key for key, file in files.items() if _is_of_other_settings(file, self._config, self._info.key)]
         set_aside = comm.allreduce(sum(files[key].count for key in outdated if key in mine))
         files = {key: file for key, file in files.items() if key not in outdated}
@@ -129,7 +137,8 @@ class TransitionLoader:
         valid = comm.allreduce(sum(count for key, (_, count) in read.items() if key in mine))
         rows = joined((read.pop(key)[0] for key in files), self._spaces)
         if exchange != "none":
-            rows, steps = joined(comm.allgather(rows), self._spaces), comm.allreduce(steps)
+            rows = joined(comm.allgather(rows), self._spaces)
+            steps = comm.allreduce(steps)
         if not len(rows):
             # Older rows may be valid, but nothing can be learned from an empty replay.
             steps = 0
@@ -152,20 +161,26 @@ class TransitionLoader:
 
 
 def room_of(config: TrainConfig, spaces: Spaces) -> int:
-    """Return the most transitions that are read from disk. Local."""
+    """Return the most transitions that are read from disk."""
     room = algorithm_class(config.learner.algorithm).room_for_transitions(config, spaces.row)
     return min(room, MOST_LOADED_BYTES // spaces.row.itemsize)
 
 
 def _shared_out(comm: Intracomm, read: Callable[[int], RankProgress], size: int) -> list[RankProgress]:
-    """What `read` gives for each of `size` earlier ranks, which this job's ranks divide among them. Collective."""
+    """Divide the calls of `read` for `size` earlier ranks among this job's ranks, and gather the results.
+    Collective.
+    """
     parts = comm.allgather(on_all_ranks(comm, lambda: [read(rank) for rank in range(comm.rank, size, comm.size)]))
     return [parts[rank % comm.size][rank // comm.size] for rank in range(size)]
 
 
 def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
-    """Up to `room` transitions of --replay-from, by source, and a line on each. Local. Raises UsageError."""
-    found, lines, sources = [], [], config.run.replay_from
+    """Load up to `room` transitions of --replay-from, and return them by source with a line on each. Raises
+    UsageError.
+    """
+    sources_rows = []
+    lines = []
+    sources = config.run.replay_from
     if len(sources) > room:
         raise ConfigError.because("replay_mb", "it has no room for --replay-from; raise it")
     for source in map(Path, sources):
@@ -179,19 +194,19 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
             log.warning("--replay-from: %s, so the run continues without it", reason)
             continue
         rows, count = load(source, spaces, room // len(sources), config.as_played().environment)
-        found.append(rows)
+        sources_rows.append(rows)
         lines.append(f"replay: {len(rows):,} of the {count:,} transitions of {source}")
-    return found, lines
+    return sources_rows, lines
 
 
 def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:
-    """Whether a file of this run may have other dynamics or rewards than the environment has now."""
+    """Return whether a file of this run may have other dynamics or rewards than the environment has now."""
     environment = config.as_played().environment
     if kind_of(environment).observed_means_in(file.format):
         return True
     if (stored := Origin.read(file.about.get("environment"))) is None:
         return False
-    recording = kind_of(environment).recording_keywords
+    recording = kind_of(environment).traits.recording_keywords
 
     def comparable(origin: Origin) -> Origin:
         keywords = {name: value for name, value in origin.keywords.items() if name not in recording}
@@ -202,16 +217,16 @@ def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool
 
 
 def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:
-    """The segments and ranks that this rank continues: each resume takes its number modulo the old size."""
-    found = set()
+    """Find the segments and ranks that this rank continues. Each resume takes its number modulo the old size."""
+    lineage = set()
     for segment, size in reversed(sizes.items()):
         rank %= size
-        found.add((segment, rank))
-    return found
+        lineage.add((segment, rank))
+    return lineage
 
 
 def _read(file: Stored, share: float, spaces: Spaces) -> tuple[Array, int]:
-    """The newest `share` of a file's rows, and how many it has, less those found damaged. Raises ConfigError."""
+    """Read the newest `share` of a file's rows, and count all its rows but those found damaged. Raises ConfigError."""
     try:
         rows = joined(newest([file], share, spaces, bounds=False), spaces)
     except ValueError as error:
@@ -220,11 +235,17 @@ def _read(file: Stored, share: float, spaces: Spaces) -> tuple[Array, int]:
 
 
 def disk_lines(config: TrainConfig, spaces: Spaces, folder: Path, done: int) -> list[str]:
-    """What the transitions of the rest of the budget will take, with a warning if the disk has less. Local."""
-    each, free = spaces.row.itemsize + CHECKSUM.itemsize, shutil.disk_usage(folder).free
+    """Say how much disk the transitions of the remaining budget will take, with a warning if less is free.
+
+    Args:
+        config: The run's settings.
+        spaces: The spaces of the transitions.
+        folder: An existing folder on the run's file system.
+        done: The steps that the run has taken already.
+    """
+    each = spaces.row.itemsize + CHECKSUM.itemsize
+    free = shutil.disk_usage(folder).free
     needed = each * max(config.run.total_steps - done, 0)
     warning = f"warning: only {in_units(free)} are free there; free disk space, or lower --total-steps"
-    return [
-        f"transitions: {in_units(needed)} of disk space needed, at {each:,} bytes a step",
-        *[warning] * (needed > free),
-    ]
+    line = f"transitions: {in_units(needed)} of disk space needed, at {each:,} bytes a step"
+    return [line, warning] if needed > free else [line]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from gala_mpi.control.controller_digests import check_unedited
 from gala_mpi.control.policy_view import policy_view
@@ -95,7 +95,7 @@ def open_simulators(
     if evaluates_on_own(config, comm.size):
         own = OwnSimulator(raw, longest_episode(config.environment, raw))
     environment = config.as_played().environment
-    view = on_all_ranks(comm, lambda: policy_view(environment, cast("Simulators", own or raw)))
+    view = on_all_ranks(comm, lambda: policy_view(environment, own or raw))
     if config.learner.from_spaces:
         config = _store(for_spaces(config, view.observations, view.actions), comm, info)
     if raw.agents > 1:
@@ -116,9 +116,10 @@ def _make(
     # The launch has seeded this rank by its number in the whole job.
     stream = config.run.seed, comm.rank * environment.ranks_per_simulator
     kind = kind_of(environment)
-    may_use_threads = may_call_from_threads() or not kind.calls_mpi
+    may_use_threads = may_call_from_threads() or not kind.traits.calls_mpi
     apart = spec_for(config.learner.algorithm).asynchronous_simulators and may_use_threads
-    kind.reserve_for_evaluation(evaluating_ranks(config, comm.size))
+    if kind.pool:
+        kind.pool.reserve(kind.config.simulators, evaluating_ranks(config, comm.size))
     simulators = make_simulators(environment, threads, make, stream=stream, site=site, apart=apart, find_masks=True)
     undo.callback(simulators.close)
     return simulators
@@ -169,4 +170,4 @@ def store_description(opened: OpenedSimulators, info: RunInfo) -> None:
     write_signals(info.folder, raw.chain.signals)
     if opened.controller_digests is not None:
         write_digests(info.folder, opened.controller_digests)
-    kind_of(environment).store(info.folder)
+    kind_of(environment).stored_in(info.folder).write()

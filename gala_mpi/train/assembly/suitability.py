@@ -29,7 +29,17 @@ log = logging.getLogger(__name__)
 
 
 def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
-    """Give all ranks the run's layout, or that of rank 0, and check their wrappers. Collective. Raises UsageError."""
+    """Give all ranks the run's layout of the spaces, or that of rank 0, and check their wrappers. Collective.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        info: The run's folder and segment.
+        simulators: This rank's simulators.
+
+    Raises:
+        UsageError: They would train to a silently wrong result. A resumed run only gets a warning, to stay usable.
+    """
     stored = on_all_ranks(comm, lambda: read_spaces(info.folder) if comm.rank == 0 and info.segment else None)
     layout, whose = comm.bcast((stored, "the run") if stored else (layout_of(simulators, config.environment), "rank 0"))
 
@@ -45,7 +55,17 @@ def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simula
 
 
 def check_signals(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
-    """Compare names, units and period with those of each run that this one builds on. Collective. Raises UsageError."""
+    """Compare the signals' names, units and period with those of each run that this one builds on. Collective.
+
+    Args:
+        config: The run's settings, which name those runs.
+        comm: The ranks that learn.
+        info: The run's folder and segment.
+        simulators: This rank's simulators.
+
+    Raises:
+        UsageError: The same signals come in another order.
+    """
     runs = [("replay_from", run_of(Path(source))) for source in config.run.replay_from]
     if info.segment:
         runs = [("resume", info.folder)]
@@ -61,7 +81,9 @@ def check_signals(config: TrainConfig, comm: Intracomm, info: RunInfo, simulator
 
 
 def checked_network(config: TrainConfig, policy: Policy, rank: int) -> Policy:
-    """The policy, which is on the CPU. Local. Raises ConfigError if a new run's own network is flawed."""
+    """Check a user's own network on the CPU, and return the policy. A flaw is a ConfigError, or on a resume a
+    warning.
+    """
     name = config.policy.network
     if is_user_module(name) and (flaw := flaw_of(policy.body, policy.inputs.shape)):
         if config.run.resume is None:

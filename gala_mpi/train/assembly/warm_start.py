@@ -37,7 +37,14 @@ log = logging.getLogger(__name__)
 
 
 def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
-    """Give rank 0, which the others follow, the trained run's order of Dict keys. Collective. Raises UsageError."""
+    """Give rank 0, which the others follow, the order of Dict keys that the run of --init-from has. Collective.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        info: The run's folder and segment.
+        simulators: This rank's simulators.
+    """
     if (source := config.run.init_from) is None:
         return
 
@@ -53,7 +60,20 @@ def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators
 def warm_start(
     config: TrainConfig, comm: Intracomm, flat: FlatParameters, moments: Moments, observations: Observations
 ) -> list[str]:
-    """Load the policy that `eval` would play; a line on it, if any. Collective. Raises ConfigError on all ranks."""
+    """Load the policy of --init-from that `eval` would take, with its statistics, and return lines on it. Collective.
+
+    The optimiser, the counters and the schedules start anew.
+
+    Args:
+        config: The run's settings.
+        comm: The ranks that learn.
+        flat: The parameters to overwrite.
+        moments: The running statistics to overwrite.
+        observations: The policy's observation space.
+
+    Raises:
+        ConfigError: On all ranks, if that policy does not fit this run.
+    """
     if (source := config.run.init_from) is None:
         return []
     # One rank reads: the other run may still be training.
@@ -81,8 +101,9 @@ def warm_start(
 
 
 def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
-    """A run with centred rewards ends with too little noise to find another environment's optimum."""
-    here, there = vars(config.environment), vars(trained.environment)
+    """Return whether to raise the noise. A run with centred rewards ends with too little to find another optimum."""
+    here = vars(config.environment)
+    there = vars(trained.environment)
     differs = any(here[name] != there[name] for name in TASK if name != "max_episode_steps")
     return trained.learner.centre_rewards and (differs or any(map(is_nameless, (here["env"], *here["wrapper"]))))
 
@@ -96,8 +117,8 @@ def _read(source: Path) -> tuple[TrainConfig, Learned]:
 
 
 def _by_kind(config: TrainConfig, moments: Moments, observations: Observations) -> dict[str, Moments]:
-    """Views of the statistics' columns."""
-    seen = len(observations.numbers) * config.learner.normalise_observations
-    earned = reward_columns(config.learner.normalise_rewards, config.learner.centre_rewards)
-    ends = np.cumsum([seen, earned, pixels_of(config.environment, observations)])
+    """Split the columns of the statistics into views by what they normalise."""
+    observation_columns = len(observations.numbers) * config.learner.normalise_observations
+    return_columns = reward_columns(config.learner.normalise_rewards, config.learner.centre_rewards)
+    ends = np.cumsum([observation_columns, return_columns, pixels_of(config.environment, observations)])
     return dict(zip(("observations", "returns", "frames", "layers"), np.split(moments, ends, axis=1), strict=True))

@@ -22,31 +22,31 @@ class Callback:
     """
 
     def on_start(self, state: TrainingState) -> None:
-        """Before the first update, also of a resumed run."""
+        """Act before the first update, also of a resumed run."""
 
     def on_episode(self, state: TrainingState, episode: Episode) -> None:
-        """For each episode of this rank, after the update in whose rollout it ended."""
+        """Act on an episode of this rank, after the update in whose rollout it ended."""
 
     def on_update(self, state: TrainingState) -> None:
-        """After each update and its exchange."""
+        """Act after each update and its exchange."""
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """After each evaluation of `eval_every`, on the rank that records it."""
+        """Act after each evaluation of `eval_every`, on the rank that records it."""
 
     def on_checkpoint(self, state: TrainingState, path: Path) -> None:
-        """After this rank has written a checkpoint."""
+        """Act after this rank has written a checkpoint."""
 
     def on_end(self, state: TrainingState) -> None:
-        """After this rank's last checkpoint, however training ended. Scalars can still be recorded."""
+        """Act after this rank's last checkpoint, however training ended. Scalars can still be recorded."""
 
     def on_gradient(self, state: TrainingState) -> None:
-        """Before each optimiser step, while the gradient is this rank's own and not clipped. Must be quick."""
+        """Act before each optimiser step, while the gradient is this rank's own and not clipped. This must be quick."""
 
     def on_poll(self, state: TrainingState) -> None:
-        """Up to ten times a second, also within an update and while other ranks finish. Must be quick."""
+        """Act up to ten times a second, also within an update and while other ranks finish. This must be quick."""
 
     def close(self) -> None:
-        """Last of all, once every rank has ended: release what the callback holds."""
+        """Release what the callback holds. This is called last of all, once every rank has ended."""
 
 
 EVENTS = tuple(name for name in vars(Callback) if name.startswith("on_"))

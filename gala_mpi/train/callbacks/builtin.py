@@ -1,4 +1,4 @@
-"""The callbacks that settings ask for: progress, TensorBoard, gradient sketches, a return threshold. Local."""
+"""The callbacks that settings ask for: progress, TensorBoard, gradient sketches, a return threshold."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import algorithm_class
@@ -25,21 +24,23 @@ from gala_mpi.train.callbacks.memory_growth import MemoryGrowthWarning, ranks_on
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.rank import Position, RankDeadlines
 from gala_mpi.train.records.metrics import Metrics
-from gala_mpi.train.records.monitor import Monitor, per_second
-from gala_mpi.train.records.pace import Pace
+from gala_mpi.train.records.monitor import ProgressLine, per_second
+from gala_mpi.train.records.pace import SpeedEstimate
 from gala_mpi.train.result import Score
 from gala_mpi.train.trainer import Trainer
 from gala_mpi.units import duration
 
 if TYPE_CHECKING:
     from gala_mpi.train.coordination.run_table import RunTable
-    from gala_mpi.train.records.curves import Curves
+    from gala_mpi.train.records.curves import TensorBoardCurves
 
-# For each transition. From here on SAC's gradient steps cost less than the steps that they save.
+# From this time for each transition on, SAC's gradient steps cost less than the steps that they save.
 SLOW_STEP_S = 0.005
-# A forecast measures at least so many steps of each simulator and so many seconds. It begins at the first step that
-# ends after START_UP_S, which leaves out the ranks' first checkpoints and whatever a simulator does only once.
-FORECAST_STEPS, FORECAST_S, START_UP_S = 2, 20.0, 10.0
+# The least that a forecast measures, in steps of each simulator and in seconds.
+FORECAST_STEPS = 2
+FORECAST_S = 20.0
+# It begins after this time, which leaves out the ranks' first checkpoints and whatever a simulator does only once.
+START_UP_S = 10.0
 # Shorter runs and updates are not worth a mention.
 LONG_RUN_S = 600.0
 NOTABLE_UPDATE_S = 5.0
@@ -52,12 +53,12 @@ def builtin_callbacks(trainer: Trainer, *, verbose: bool) -> Iterator[Callback]:
     yield LeaseHolder(run_table, trainer.lease)
     yield DeclineWarning(run_table)
     leaders = trainer.peers.progress_thread.leaders
-    site = Site(trainer.comm.rank * config.environment.simulators, root=trainer.info.folder)
+    pool = kind_of(config.environment).pool
     yield MemoryGrowthWarning(
         trainer.position,
         trainer.algorithm,
         ranks_on_node=ranks_on_node(leaders, trainer.comm.rank) * config.environment.ranks_per_simulator,
-        find_outside=lambda: kind_of(config.environment).outside_processes(site),
+        find_outside=pool.local_processes if pool else list,
     )
     if verbose:
         yield ProgressDisplay(run_table, trainer.deadlines, trainer.position, trainer.simulators.count)
@@ -101,10 +102,10 @@ class _Display(Callback, ABC):
     def __init__(self, run_table: RunTable, deadlines: RankDeadlines) -> None:
         self._run_table = run_table
         self._deadlines = deadlines
-        self._view: Monitor | Curves | None = None
+        self._view: ProgressLine | TensorBoardCurves | None = None
 
     @abstractmethod
-    def _open(self, state: TrainingState) -> Monitor | Curves: ...
+    def _open(self, state: TrainingState) -> ProgressLine | TensorBoardCurves: ...
 
     def on_start(self, state: TrainingState) -> None:
         # What it needs is loaded before the first update, not in it.
@@ -144,10 +145,10 @@ class ProgressDisplay(_Display):
         if "policy_loss" not in self._position.metrics or math.isnan(self._first_reward):
             self._first_reward = self._reward()
 
-    def _open(self, state: TrainingState) -> Monitor:
-        self._pace = Pace(time.monotonic(), self._run_table.total_steps, self._simulators * state.size)
+    def _open(self, state: TrainingState) -> ProgressLine:
+        self._pace = SpeedEstimate(time.monotonic(), self._run_table.total_steps, self._simulators * state.size)
         begin_s = self._position.zero_s + self._position.start.time_s
-        return Monitor(state.config.run, state.config.record.progress_every_s, begin_s, self._pace, self._rewards)
+        return ProgressLine(state.config.run, state.config.record.progress_every_s, begin_s, self._pace, self._rewards)
 
     def _reward(self) -> float:
         return float(self._position.metrics.get("reward_per_step", math.nan))
@@ -165,11 +166,11 @@ class TensorBoard(_Display):
         super().__init__(run_table, deadlines)
         self._metrics = metrics
 
-    def _open(self, state: TrainingState) -> Curves:
-        from gala_mpi.train.records.curves import Curves
+    def _open(self, state: TrainingState) -> TensorBoardCurves:
+        from gala_mpi.train.records.curves import TensorBoardCurves
 
         folder = state.folder / "tensorboard" / "live"
-        return Curves(folder, state.config.record.progress_every_s, state.total_steps, self._metrics)
+        return TensorBoardCurves(folder, state.config.record.progress_every_s, state.total_steps, self._metrics)
 
 
 class Forecast(Callback):
@@ -236,7 +237,7 @@ class SlowStepsHint(Callback):
 
 
 def step_cost(together_s: float, rows: int, agents: int) -> str:
-    """What one step of the budget takes, where a call that gives so many `rows` takes `together_s`."""
+    """Say what one step of the budget takes, where a call that steps `rows` agents or simulators takes `together_s`."""
     each = f"a step takes {together_s / rows:.2g} s"
     if rows == 1:
         return each
@@ -273,8 +274,8 @@ class StopAtReturn(Callback):
         self.due = False
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """With evaluations, go by them alone. One whose episodes were cut short or have failed ends no run."""
-        if not score.cut and not kind_of(state.config.environment).has_failed(score.values):
+        """Go by an evaluation's return, unless its episodes were cut short or have failed."""
+        if not score.cut and not kind_of(state.config.environment).traits.has_failed(score.values):
             self._judge(state, "evaluation", score.mean_return)
 
     def _judge(self, state: TrainingState, kind: str, value: float) -> None:

@@ -1,4 +1,4 @@
-"""A warning for a run whose mean return, as `episode_means` defines it, falls clearly below its first. Local."""
+"""A warning for a run whose mean return, as `episode_means` defines it, falls clearly below its first."""
 
 from __future__ import annotations
 
@@ -21,20 +21,24 @@ log = logging.getLogger(__name__)
 
 
 def episode_deviation(own: Collection[float], of_ranks: Sequence[float], averaged: int) -> float:
-    """That of an episode's return: by this rank's `own` returns, or by the ranks' means of `averaged` episodes in all.
+    """Estimate the standard deviation of an episode's return.
 
-    The larger counts. In a large job a rank has few episodes, and in any job it may miss a rare outcome.
+    It takes the larger of two estimates: from this rank's `own` returns, and from the ranks' means of `averaged`
+    episodes in all. In a large job a rank has few episodes, and in any job it may miss a rare outcome.
     """
     return max(standard_deviation(own), standard_deviation(of_ranks) * math.sqrt(averaged / len(of_ranks)))
 
 
 def remedies(config: TrainConfig) -> str:
-    """What to try, given what the run has."""
+    """Say which settings to try against a falling return."""
     return ", or ".join(spec_for(config.learner.algorithm).remedies_for_decline(config))
 
 
 class DeclineWarning(Callback):
-    """The logging rank warns once. After a resume, or a change of that rank, the comparison starts anew."""
+    """Has the logging rank warn once if the mean return falls clearly below its first value.
+
+    After a resume, or a change of that rank, the comparison starts anew.
+    """
 
     def __init__(self, run_table: RunTable) -> None:
         self._run_table = run_table
@@ -44,7 +48,7 @@ class DeclineWarning(Callback):
         self._warned = False
 
     def on_episode(self, state: TrainingState, episode: Episode) -> None:
-        """The mean has changed."""
+        """Note that the mean return has changed."""
         self._unseen += 1
 
     def on_update(self, state: TrainingState) -> None:
@@ -65,6 +69,6 @@ class DeclineWarning(Callback):
             log.warning(
                 "the mean return is getting worse: %s, and %s. Unless the environment gets harder by design or the "
                 "return recovers, start a new run with %s",
-                *(f"{seen.mean_return:.6g} after {seen.agent_steps:,} steps" for seen in (first, now)),
+                *(f"{overview.mean_return:.6g} after {overview.agent_steps:,} steps" for overview in (first, now)),
                 remedies(state.config),
             )

@@ -1,4 +1,4 @@
-"""Warns once if the memory of a rank, with that of its workers and solvers, keeps growing. Local.
+"""Warns once if the memory of a rank, with that of its workers and solvers, keeps growing.
 
 A thread of its own reads /proc, so the loop does nothing for it. It counts private memory, resident or swapped out:
 libraries and shared windows only seem to grow, as their pages are first touched.
@@ -33,7 +33,7 @@ END_WITHIN_S = 2.0
 START_UP_SAMPLES = 4
 FEWEST_SAMPLES = 8
 PARTS = 4
-# Growth is worth a warning from so many bytes on, or from this share of the limit if that is less.
+# Growth is worth a warning from this size on, or from this share of the limit if that is less.
 GROWTH_BYTES = 500e6
 LIMIT_SHARE = 0.1
 # The ranks of a node leak alike, so each gets its part of that share, but no less than this.
@@ -47,7 +47,7 @@ def ranks_on_node(leaders: list[int], rank: int) -> int:
 
 
 def notable_growth_bytes(limit_bytes: int, ranks: int) -> float:
-    """The growth of one rank that is worth a warning, where so many `ranks` share the limit."""
+    """Return the growth of one rank that is worth a warning, where `ranks` ranks share the limit."""
     share = LIMIT_SHARE * limit_bytes
     return min(GROWTH_BYTES, share, max(share / ranks, LEAST_PART_BYTES))
 
@@ -66,7 +66,7 @@ class Growth:
         self._totals = array("d")
 
     def add(self, now_s: float, own_bytes: float, children_bytes: float) -> str | None:
-        """Take a sample; says how the memory has grown, if it has."""
+        """Take a sample, and describe how the memory has grown, if it has."""
         self._times_s.append(now_s)
         self._own.append(own_bytes)
         self._totals.append(own_bytes + children_bytes)
@@ -87,7 +87,10 @@ class Growth:
 
 
 class MemoryGrowthWarning(Callback):
-    """Samples the memory while the rank takes steps.
+    """Warns once if the memory of a rank, with that of its workers and solvers, keeps growing.
+
+    A thread of its own takes samples while the rank takes steps. It counts private memory, resident or swapped out,
+    since libraries and shared windows only seem to grow as their pages are first touched.
 
     Args:
         position: Has the rank's steps.

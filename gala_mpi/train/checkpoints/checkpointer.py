@@ -1,4 +1,4 @@
-"""The checkpointer: gathers the state of a rank's parts into checkpoints, and gives it back to them. Local.
+"""Gathers a rank's state into checkpoints, and restores it from them.
 
 Gossip needs no consistent snapshot, because delayed messages could equally have produced policies of different ages.
 """
@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Identity:
-    """What a rank's checkpoints are of."""
+    """The run, segment, rank and settings that a rank's checkpoints belong to."""
 
     run_id: str
     segment: int
@@ -125,7 +125,7 @@ class Checkpointer:
         self._recent.note_overdue(overdue)
 
     def settle(self) -> None:
-        """At the end of an update, after its episodes: see `RecentEpisodes.settle`. Warns if they never decide."""
+        """Let the mean return decide once it may, and warn if it never does. Call it after an update's episodes."""
         if not self._recent.settle() and self._episodes - self._episodes_at_start >= self._patience:
             self._patience = LARGEST_COUNT
             log.warning(
@@ -135,15 +135,15 @@ class Checkpointer:
 
     @property
     def best_return(self) -> float:
-        """That of this rank's best checkpoint; minus infinity without one."""
+        """The return of this rank's best checkpoint, or minus infinity without one."""
         return self._best_return
 
     def due(self, time_s: float) -> bool:
-        """Whether the interval has passed."""
+        """Return whether the interval since the last checkpoint has passed."""
         return time_s >= self._next_s
 
     def milestone_due(self, time_s: float) -> bool:
-        """Whether a checkpoint at this time is a milestone by the clock."""
+        """Return whether a checkpoint at this time is a milestone by the clock."""
         return time_s >= self._next_milestone_s
 
     def schedule(self, time_s: float, cost_s: float) -> None:
@@ -164,31 +164,39 @@ class Checkpointer:
         return sum(values.nbytes for values in named_tensors(self._flat, self._algorithm).values())
 
     def turn_s(self, longest_s: float) -> float:
-        """Seconds to this rank's turn at the start and at the end of a run, which are the same instant on all ranks."""
+        """Return the seconds to this rank's turn at the start and at the end of a run, when all ranks write."""
         return turn_s(self.identity.rank, self.identity.size, self._nbytes(), longest_s)
 
     @property
     def finite(self) -> bool:
-        """Whether the parameters are: of others no checkpoint is written.
+        """Whether the parameters are finite, without which no checkpoint is written.
 
-        An exchange on a GPU finds them an update later.
+        An exchange on a GPU finds those that are not only an update later.
         """
         return bool(self._flat.data.isfinite().all())
 
     def save(
         self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None, *, milestone: bool = True
     ) -> Path | None:
-        """Write a checkpoint, without the `noise` that is in the parameters; its path, if it is there.
+        """Write a checkpoint, and return its path. A failure is a warning, returns None, and is retried after the
+        interval.
 
-        What cannot be written is a warning, tried again after the interval.
+        Args:
+            update: The number of this rank's whole updates.
+            agent_steps: Their steps.
+            time_s: The seconds of training.
+            noise: What --parameter-noise has added to the parameters, which is left out.
+            milestone: Whether it may become the best checkpoint.
         """
         if not self.finite:
             return None
         if milestone:
             self._next_s = self._next_milestone_s = self._next_turn_s(time_s, self._every_s or LONGEST_INTERVAL_S)
         mean, _, averaged = self._recent.means()[0]
-        news = self._episodes > self._episodes_at_start and averaged >= ENOUGH_EPISODES and not self._recent.provisional
-        best = milestone and news and mean > self._best_return and not evaluates(self.identity.config)
+        has_new_episodes = (
+            self._episodes > self._episodes_at_start and averaged >= ENOUGH_EPISODES and not self._recent.provisional
+        )
+        best = milestone and has_new_episodes and mean > self._best_return and not evaluates(self.identity.config)
         facts = self._facts(update, agent_steps, time_s, mean if best else self._best_return)
         try:
             self._check_whose_folder()
@@ -205,11 +213,19 @@ class Checkpointer:
             return None
         if self.failing:
             log.warning("%s: checkpoints are written again", self._folder.path)
-        self.failing, self._best_return = False, facts.best_return
+        self.failing = False
+        self._best_return = facts.best_return
         return path
 
     def snapshot(self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None) -> Checkpoint:
-        """A checkpoint in memory, without the `noise`. Further training does not change it."""
+        """Make a checkpoint in memory, which further training does not change.
+
+        Args:
+            update: The number of this rank's whole updates.
+            agent_steps: Their steps.
+            time_s: The seconds of training.
+            noise: What --parameter-noise has added to the parameters, which is left out.
+        """
         tensors = {name: np.array(tensor) for name, tensor in self._tensors(noise).items()}
         return Checkpoint(self._facts(update, agent_steps, time_s, self._best_return), tensors, self._folder.path)
 
@@ -245,17 +261,17 @@ class Checkpointer:
                 raise FileNotFoundError(errno.ENOENT, "another run has replaced the folder", str(self._folder.run))
 
     def _tensors(self, noise: torch.Tensor | None = None) -> dict[str, npt.NDArray[Any]]:
-        found = {name: view.cpu().numpy() for name, view in named_tensors(self._flat, self._algorithm, noise).items()}
+        tensors = {name: view.cpu().numpy() for name, view in named_tensors(self._flat, self._algorithm, noise).items()}
         if self._moments.size:
             # An all-reduce may merge them while the heartbeat thread writes.
-            found[MOMENTS] = self._moments.copy()
-        found |= {f"{name}.steps": one.steps.cpu().numpy() for name, one in self._algorithm.optimisers.items()}
-        return found | self._algorithm.state()
+            tensors[MOMENTS] = self._moments.copy()
+        tensors |= {f"{name}.steps": one.steps.cpu().numpy() for name, one in self._algorithm.optimisers.items()}
+        return tensors | self._algorithm.state()
 
     def restore(self, resumption: Resumption) -> bool:
-        """Give the parts the state that they go on from. Only what was this rank's own goes on in full.
+        """Restore the rank's state, and return whether the simulators continue their episodes.
 
-        Whether the simulators go on too.
+        Counters and episodes are taken over only from a checkpoint that was this rank's own.
         """
         facts = resumption.checkpoint.facts
         learner = resumption.learner
@@ -285,7 +301,8 @@ class Checkpointer:
             return False
         counters = self._exchange.counters
         for field in dataclasses.fields(counters):
-            value, kind = facts.counters.get(field.name, 0), type(getattr(counters, field.name))
+            value = facts.counters.get(field.name, 0)
+            kind = type(getattr(counters, field.name))
             # Integers stay integers, and such as metrics can hold.
             if kind is float or 0 <= value <= LARGEST_COUNT:
                 setattr(counters, field.name, kind(value))
@@ -306,21 +323,31 @@ def restore_moments(moments: Moments, resumption: Resumption) -> None:
 def named_tensors(
     flat: FlatParameters, algorithm: Algorithm, noise: torch.Tensor | None = None
 ) -> dict[str, torch.Tensor]:
-    """Views of the parameters (less any `noise`) and of each optimiser's state, by their names in a checkpoint."""
+    """Return views of the parameters, less any `noise`, and of each optimiser's state, by their names in a
+    checkpoint.
+    """
     views = flat.by_name(flat.data if noise is None else flat.data - noise)
-    found = {PARAMETERS + name: view for name, view in views.items()}
+    tensors = {PARAMETERS + name: view for name, view in views.items()}
     for whose, optimiser in algorithm.optimisers.items():
         for name, view in views.items():
             if 0 <= (offset := view.storage_offset() - optimiser.data.storage_offset()) < len(optimiser.data):
                 for kind, values in optimiser.state.items():
-                    found[f"{whose}.{kind}.{name}"] = values.as_strided(view.shape, view.stride(), offset)
-    return found
+                    tensors[f"{whose}.{kind}.{name}"] = values.as_strided(view.shape, view.stride(), offset)
+    return tensors
 
 
 def expect(
     flat: FlatParameters, algorithm: Algorithm, run_id: str, checkpoint: Checkpoint, moments: Moments = NONE
 ) -> None:
-    """Raise CheckpointError if a checkpoint is not of this run, or its parameters and statistics are not these."""
+    """Raise CheckpointError if a checkpoint is of another run, or does not fit this rank.
+
+    Args:
+        flat: The parameters, whose names and shapes it must have.
+        algorithm: Has the optimisers, whose state it must have.
+        run_id: The id of this run.
+        checkpoint: The checkpoint to check.
+        moments: The running statistics, whose shape it must have.
+    """
     if checkpoint.facts.run_id != run_id:
         raise CheckpointError(
             f"{checkpoint.path}: cannot be used: it belongs to another run, {checkpoint.facts.run_id[:40]}"
@@ -328,26 +355,30 @@ def expect(
     for name, view in named_tensors(flat, algorithm).items():
         tensor = checkpoint.tensors.get(name)
         if tensor is None or tensor.shape != tuple(view.shape) or tensor.dtype != "float32":
-            found = "is missing" if tensor is None else f"is {tensor.dtype} {tensor.shape}"
-            raise CheckpointError(f"{checkpoint.path}: cannot be used: {name} {found}, not float32 {tuple(view.shape)}")
+            actual = "is missing" if tensor is None else f"is {tensor.dtype} {tensor.shape}"
+            raise CheckpointError(
+                f"{checkpoint.path}: cannot be used: {name} {actual}, not float32 {tuple(view.shape)}"
+            )
         if not np.isfinite(tensor).all():
             raise CheckpointError(f"{checkpoint.path}: cannot be used: {name} is not finite")
     for name in algorithm.optimisers:
         steps = checkpoint.tensors.get(f"{name}.steps")
         if steps is not None and (steps.shape or steps.dtype != "int64" or not 0 <= steps <= LARGEST_COUNT):
             raise CheckpointError(f"{checkpoint.path}: cannot be used: {name}.steps is not a count")
-    kept = checkpoint.tensors.get(MOMENTS, NONE)
-    if moments.size and (kept.shape != moments.shape or kept.dtype != moments.dtype or not np.isfinite(kept).all()):
+    stored = checkpoint.tensors.get(MOMENTS, NONE)
+    if moments.size and (
+        stored.shape != moments.shape or stored.dtype != moments.dtype or not np.isfinite(stored).all()
+    ):
         raise CheckpointError(f"{checkpoint.path}: cannot be used: {MOMENTS} do not fit this environment")
 
 
 def largest_bytes(flat: FlatParameters) -> int:
-    """What a checkpoint takes at most: two rollouts, parameters and the optimiser's state, and room for the rest."""
+    """Return the most that a checkpoint takes: two rollouts, the parameters, the optimiser's state and some room."""
     return 2 * LARGEST_BYTES + 64 * 2**20 + 24 * flat.size
 
 
 def make_checkpoint_folder(run: Path, rank: int, keep: int) -> CheckpointFolder:
-    """The folder of a rank's checkpoints. Raises UsageError if it is a link, or cannot be looked at."""
+    """Open the folder of a rank's checkpoints. Raises UsageError if it is a link, or cannot be read."""
     try:
         return CheckpointFolder(run, rank, keep)
     except (CheckpointError, OSError) as error:

@@ -129,7 +129,7 @@ def resume(
 
 
 def _sources(resumption: Resumption) -> str:
-    """What the steps of a resume come from."""
+    """Say what the steps of a resume come from."""
     updates = [update for update in resumption.updates if update < LARGEST_COUNT]
     if resumption.beyond_checkpoints or not updates:
         return "checkpoints, and the steps stored since"
@@ -137,7 +137,7 @@ def _sources(resumption: Resumption) -> str:
 
 
 def _why_lost(before: End, algorithm: Algorithm) -> str:
-    """Why a resume counts fewer steps than the last start had taken, and what helps."""
+    """Say why a resume counts fewer steps than the last start had taken, and what helps."""
     if before.unwritten:
         return NOT_WRITTEN
     return algorithm.why_steps_are_lost(exited_cleanly=before.ended)

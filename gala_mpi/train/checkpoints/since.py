@@ -1,4 +1,4 @@
-"""Moves a resume's starting point from the checkpoints to the last steps that are stored and count. Local."""
+"""Moves a resume's starting point from the checkpoints to the last steps that are stored and count."""
 
 from __future__ import annotations
 
@@ -13,9 +13,14 @@ from gala_mpi.runs.stored_steps import StoredProgress, with_records_since
 def count_stored_steps(
     resumption: Resumption, stored: StoredProgress, folder: Path, rank: int, *, in_step: bool
 ) -> Resumption:
-    """The resumption of `rank`, with the steps stored since the checkpoints, and their updates, episodes and time.
+    """Move a resumption's counters on to the last stored step. Parameters and optimisers stay those of the checkpoints.
 
-    Parameters and optimisers stay those of the checkpoints. Ranks that are `in_step` all get the same counts.
+    Args:
+        resumption: The checkpoints of this rank.
+        stored: How far the stored transitions and metrics of all ranks go.
+        folder: The run's folder.
+        rank: This rank.
+        in_step: Whether all ranks must get the same counts, as under all-reduce.
     """
     unsaved = stored.steps - sum(resumption.agent_steps)
     if unsaved > 0:
@@ -46,7 +51,7 @@ def count_stored_steps(
 
 
 def _last_updates(resumption: Resumption, stored: StoredProgress) -> list[int]:
-    """For each rank of the last segment, the update after which its rows are void."""
+    """Find for each rank of the last segment the update after which its rows are void."""
     saved = dict(enumerate(resumption.updates)) if stored.segment == resumption.segment else {}
     # Where a rank's metrics cannot be read now, none of its rows is declared void.
     return [max(one.update, saved.get(rank, 0)) if one.size else LARGEST_COUNT for rank, one in enumerate(stored.ranks)]

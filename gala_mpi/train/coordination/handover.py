@@ -11,9 +11,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from gala_mpi import _native
+from gala_mpi.envs.layer import Layer
 from gala_mpi.train.rank import RankDeadlines
 
 if TYPE_CHECKING:
@@ -73,11 +74,11 @@ class StateLock:
             self.mutex.release()
 
     @contextlib.contextmanager
-    def limit(self, timeout_s: float, complaint: str) -> Iterator[None]:
+    def limit(self, timeout_s: float, message: str) -> Iterator[None]:
         """Release the lock for a collective call, whose deadline moves on while another rank works on a long update."""
         self.waiting = True
         try:
-            with self._deadlines.collective(timeout_s, complaint), self.released:
+            with self._deadlines.collective(timeout_s, message), self.released:
                 yield
         finally:
             self.waiting = False
@@ -96,15 +97,12 @@ class _Released:
         self._lock.acquire()
 
 
-class UnlockingSimulators:
+class UnlockingSimulators(Layer):
     """Simulators that release the state lock for each step, and time it."""
 
     def __init__(self, simulators: Simulators, lock: StateLock) -> None:
-        self._inner = simulators
+        super().__init__(simulators)
         self._lock = lock
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
 
     def step(self, actions: Array, group: int = 0) -> Step:
         """Step one group of simulators. Raises RolloutAbandonedError if the run cannot wait for that."""

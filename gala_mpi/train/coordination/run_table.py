@@ -1,8 +1,8 @@
-"""The run table: what every rank has done, known to all ranks, kept by none.
+"""The run table: every rank's steps, returns and flags, known to all ranks without a server.
 
-It is the membership table with the words of a run in its rows: steps taken, requests to stop and the end itself thus
-reach every rank without a server whose death would end the run. See `gossip.membership.table` for who writes and reads
-what, how news spreads, and how all of it grows. No call in the training loop is collective, and none waits.
+It is the membership table with a run's words in its rows. Steps, requests to stop and the end itself thus reach every
+rank, and no rank's death ends the run. `gossip.membership.table` says who writes and reads each word, and how updates
+spread. No call in the training loop is collective, and none waits.
 """
 
 from __future__ import annotations
@@ -25,12 +25,17 @@ if TYPE_CHECKING:
 
     from gala_mpi.envs.environments import Episode
 
-STOP, DIVERGED, FAILED, UNWRITTEN, EARLY = 2, 4, 8, 16, 128
+STOP = 2
+DIVERGED = 4
+FAILED = 8
+UNWRITTEN = 16
+EARLY = 128
 # The rank's mean return is no longer provisional; it may decide. Like all flags, they are only ever set.
-UNBIASED, DECISIVE = 1024, 2048
+UNBIASED = 1024
+DECISIVE = 2048
 # The rank has ended within an update.
 INTERRUPTED = 4096
-# The rank has played its last episode of an evaluation on its own simulator.
+# The rank has run its last episode of an evaluation on its own simulator.
 EVALUATED = 8192
 LARGEST_WEIGHT = 2**16 - 1
 # Above the flags: which error has ended a rank.
@@ -39,14 +44,16 @@ OWN_FLAGS = STOP | DIVERGED | FAILED | UNWRITTEN | EARLY | UNBIASED | DECISIVE |
 assert not (FINISHED | MAY_BLOCK | SETTLED) & OWN_FLAGS
 
 # Short updates read the others' rows this often, and whenever they have spent this share of the remaining budget.
-POLL_EVERY_S, POLL_SHARE = 0.02, 1 / 32
+POLL_EVERY_S = 0.02
+POLL_SHARE = 1 / 32
 COUNTERS = ("beat", "flags", "agent_steps", "episodes")
 
 
 def row_type(log_info: Sequence[str]) -> np.dtype[np.void]:
-    """A rank's row, in whole cache lines: one without --log-info, two for up to five keys.
+    """Make the type of a rank's row, in whole cache lines: one without --log-info, and two for up to five keys.
 
-    `value`, `simulators` and `given` are the fields of a `Mean`: of the rank's last returns, then of each info key.
+    `value`, `simulators` and `given` are the fields of a `Mean`: first of the rank's last returns, then of each info
+    key.
     """
     means = (1 + len(info_keys(log_info)),)
     fields = [*((name, "<i8", ()) for name in COUNTERS), ("value", "<f8", means)]
@@ -56,7 +63,7 @@ def row_type(log_info: Sequence[str]) -> np.dtype[np.void]:
 
 @dataclass(frozen=True)
 class Overview:
-    """What a rank knows of the whole run; the means are those of `episode_means`, over `averaged` episodes."""
+    """What a rank knows of the whole run. The means are those of `episode_means`, over `averaged` episodes."""
 
     agent_steps: int
     episodes: int
@@ -65,17 +72,24 @@ class Overview:
     staleness: int
     values: Mapping[str, float] = field(default_factory=dict)
     given: Mapping[str, int] = field(default_factory=dict)
-    """Of each info key the mean, and the number of episodes that gave it."""
+    """For each info key in `values`, the number of episodes that gave it."""
     provisional: bool = False
     decisive: bool = True
 
 
 class RunTable:
-    """This rank's view. Making and freeing it are collective; all else is local.
+    """This rank's view of the run table. Only making and freeing it are collective.
 
-    A rank is lost when its row has not changed for `timeout_s` seconds, and back when it does. One that is done may
-    fall silent, but not before it meets the others. `log_info` and `budget` are the run's --log-info and --total-steps.
-    Each rank has so many `simulators`.
+    A rank is lost when its row has not changed for `timeout_s`, and back when it does. One that is done may fall
+    silent, but not before it meets the others.
+
+    Args:
+        comm: The ranks that learn.
+        progress_thread: Carries the rows between nodes.
+        timeout_s: The seconds of silence after which a rank is lost.
+        log_info: The run's --log-info.
+        budget: The run's --total-steps.
+        simulators: The number of each rank's simulators.
     """
 
     def __init__(
@@ -83,6 +97,7 @@ class RunTable:
         comm: Intracomm,
         progress_thread: ProgressThread,
         timeout_s: float,
+        *,
         log_info: Sequence[str] = (),
         budget: int = 0,
         simulators: int = 1,
@@ -92,22 +107,31 @@ class RunTable:
         """Each `report` and `poll` polls it."""
         self._rows = self.membership.rows.view(row)[:, 0]
         self._mine = self._rows[comm.rank : comm.rank + 1]
-        self._rank, self._size, self._budget = comm.rank, comm.size, budget
+        self._rank = comm.rank
+        self._size = comm.size
+        self._budget = budget
         # Views that each update uses: making one costs more than the store.
-        self._steps, self._flags = self._rows["agent_steps"], self._rows["flags"]
+        self._steps = self._rows["agent_steps"]
+        self._flags = self._rows["flags"]
         self.busy = self._rows["busy"]
         """For each rank a count that rises while it works on a long update; a rank may write its own."""
         self._own = {name: self._mine[name].reshape(-1) for name in row.names or ()}
-        self._keys, self._seen_keys = info_keys(log_info), set[str]()
+        self._keys = info_keys(log_info)
+        self._seen_keys = set[str]()
         self._recent = RecentEpisodes(simulators, comm.size, self._keys)
-        self._others_steps, self._stop, self._logging_rank = 0, False, 0
-        self._poll_at_s, self._poll_at_steps = 0.0, 0.0
+        self._others_steps = 0
+        self._stop = False
+        self._logging_rank = 0
+        self._poll_at_s = 0.0
+        self._poll_at_steps = 0.0
         self._begun = np.zeros(comm.size, np.int64)
 
     def _sum_up(self) -> None:
-        """Compute what the loop asks for several times an update. To be called whenever rows were read."""
-        total, own = int(self._steps.sum()), self._steps.item(self._rank)
-        self._others_steps, self._logging_rank = total - own, int(self.membership.lost.argmin())
+        """Compute what the loop asks for several times an update. Call it whenever rows were read."""
+        total = int(self._steps.sum())
+        own = self._steps.item(self._rank)
+        self._others_steps = total - own
+        self._logging_rank = int(self.membership.lost.argmin())
         self._stop = bool(int(np.bitwise_or.reduce(self._flags)) & STOP)
         self._poll_at_s = time.monotonic() + POLL_EVERY_S
         self._poll_at_steps = own + POLL_SHARE * (self._budget - total) / self._size
@@ -119,11 +143,11 @@ class RunTable:
 
     @property
     def own_steps(self) -> int:
-        """Those that this rank has published."""
+        """The steps that this rank has published."""
         return int(self._steps.item(self._rank))
 
     def steps_to_come(self, batch: int) -> int:
-        """Those that the published rollouts under way still lack, where each has `batch` steps."""
+        """Count the steps that the ranks' rollouts under way still lack, where a whole one has `batch` steps."""
         return int(((self._begun - self._steps) % batch)[~self.membership.lost].sum())
 
     @property
@@ -166,14 +190,22 @@ class RunTable:
 
     @property
     def logging_rank(self) -> int:
-        """The rank that speaks for the run: the lowest that is not lost."""
+        """The rank that prints for the run, which is the lowest that is not lost."""
         return self._logging_rank
 
     def resume_from(
         self, agent_steps: Sequence[int], episodes: int, recent: Sequence[Sequence[float]] = (), reset: bool = True
     ) -> None:
-        """Begin with the steps that each rank had taken, and this rank's episodes; see `RecentEpisodes.restore`."""
-        self._rows["agent_steps"], self._mine["episodes"] = agent_steps, episodes
+        """Take over the counters of a checkpoint.
+
+        Args:
+            agent_steps: The steps that each rank had taken.
+            episodes: The number of this rank's episodes.
+            recent: Its last returns, as `RecentEpisodes.state` gave them.
+            reset: Whether its simulators begin new episodes.
+        """
+        self._rows["agent_steps"] = agent_steps
+        self._mine["episodes"] = episodes
         self._begun[:] = agent_steps
         self._recent.restore(recent, reset=reset)
         self.note_episodes([])
@@ -186,12 +218,12 @@ class RunTable:
         self._sum_up()
 
     def end_by(self, error: int) -> None:
-        """Let every rank see which error, by a number of 32 bits above 0, ends this one."""
+        """Let every rank see which error ends this one, by a number of 32 bits above 0."""
         self._mine["flags"] |= error << ERROR_AT
         self.announce()
 
     def first_ended_by(self, error: int) -> int:
-        """The lowest rank that the same error has ended, this one included."""
+        """Return the lowest rank that the same error has ended, which may be this one."""
         return int(np.argmax(self._rows["flags"] >> ERROR_AT == error))
 
     def note_interruption(self) -> None:
@@ -199,12 +231,12 @@ class RunTable:
         self._mine["flags"] |= INTERRUPTED
 
     def note_evaluated(self) -> None:
-        """Let every rank see that this one plays no further episode of an evaluation."""
+        """Let every rank see that this one runs no further episode of an evaluation."""
         self._mine["flags"] |= EVALUATED
 
     @property
     def all_evaluated(self) -> bool:
-        """Whether every rank has said so, is done, or is lost."""
+        """Whether every rank has run its last episode of an evaluation, is done, or is lost."""
         return bool(((self._flags & EVALUATED > 0) | self.membership.gone).all())
 
     def note_steps(self, agent_steps: int) -> None:
@@ -212,25 +244,29 @@ class RunTable:
         self._own["agent_steps"][0] = agent_steps
 
     def note_resumed(self, agent_steps: Sequence[int], kept: Sequence[int]) -> None:
-        """After `resume_from`, before any rank publishes: all steps, and those `kept` of an unfinished update."""
+        """Set each rank's steps, and those `kept` of an unfinished update. Call it after `resume_from`, before any rank
+        publishes.
+        """
         self._begun[:] = agent_steps
         self._rows["agent_steps"] = self._begun + kept
         self._sum_up()
 
     def note_episodes(self, episodes: list[Episode], overdue: bool = False) -> None:
         """Add whole episodes to this rank's last ones."""
-        own, recent = self._own, self._recent
+        own = self._own
+        recent = self._recent
         own["episodes"][0] += len(episodes)
         for episode in episodes:
             recent.add(episode.env_index, episode.episode_return, episode.values)
         recent.note_overdue(overdue)
         for place, (value, simulators, given) in enumerate(recent.means()):
             own["value"][place] = value if simulators else 0.0
-            own["simulators"][place], own["given"][place] = min(simulators, LARGEST_WEIGHT), min(given, LARGEST_WEIGHT)
+            own["simulators"][place] = min(simulators, LARGEST_WEIGHT)
+            own["given"][place] = min(given, LARGEST_WEIGHT)
         own["flags"][0] |= (not recent.provisional) * UNBIASED
 
     def settle(self) -> None:
-        """At the end of an update, after its episodes: let every rank see if this one's mean may decide."""
+        """Let every rank see if this one's mean return may decide. Call it after an update's episodes."""
         self._own["flags"][0] |= self._recent.settle() * DECISIVE
 
     def report(self, agent_steps: int, staleness: int) -> None:
@@ -245,7 +281,7 @@ class RunTable:
             self.membership.publish()
 
     def poll(self) -> None:
-        """Read what others have written, and pass it on if that is due. To be called while waiting too."""
+        """Read what others have written, and pass it on if that is due. Call it while waiting too."""
         self.membership.poll()
         self._sum_up()
 
@@ -255,7 +291,7 @@ class RunTable:
         self._sum_up()
 
     def overview(self) -> Overview:
-        """The run as this rank knows it."""
+        """Summarise the run as this rank knows it."""
         heard = self._rows[~self.membership.lost]
         columns = zip(*(heard[name].T.tolist() for name in ("value", "simulators", "given")), strict=True)
         returns, *of_keys = (pooled(map(Mean, *column)) for column in columns)
@@ -277,7 +313,7 @@ class RunTable:
         )
 
     def returns(self) -> tuple[list[float], list[float]]:
-        """What the mean return is made of: this rank's last returns, and the mean of each rank that has one."""
+        """Return this rank's last returns, and the mean return of each rank that has one."""
         heard = self._rows[~self.membership.lost]
         return [value for _, value in self._recent.state()], heard["value"][heard["simulators"][:, 0] > 0, 0].tolist()
 
@@ -289,11 +325,11 @@ class RunTable:
 
     @property
     def all_done(self) -> bool:
-        """Whether every rank is done, or lost. Ends: whoever is not heard is lost."""
+        """Whether every rank is done or lost. That comes true at last, since a rank that is not heard is lost."""
         return bool(self.membership.gone.all())
 
     def meet(self) -> None:
-        """From now on ranks that are done must be heard too: they poll until all have met."""
+        """Expect to hear from ranks that are done too, since they poll until all have met."""
         self.membership.meet()
         self._sum_up()
 

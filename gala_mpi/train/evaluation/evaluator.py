@@ -1,4 +1,4 @@
-"""Where evaluations during training are played: in the rank itself, or in a child process. Local.
+"""Where evaluations during training are played: in the rank itself, or in a child process.
 
 A rank that paused to evaluate would hold up an all-reduce, and under gossip send an outdated policy afterwards. So only
 a rank alone does that, which keeps its run reproducible, and one whose simulators cannot leave its process. A thread
@@ -38,20 +38,20 @@ log = logging.getLogger(__name__)
 
 
 class EpisodeRunner(Protocol):
-    """Plays one policy at a time."""
+    """Runs the episodes of one policy at a time on new simulators."""
 
     def submit(self, tensors: Tensors) -> None:
         """Take the tensors of a checkpoint."""
 
     def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[PlayedEpisode] | None:
-        """Their episodes; None if these are not finished, or were `cancelled`. Raises what the simulators raise."""
+        """Return the episodes, or None if they are unfinished or were `cancelled`. Raises what the simulators raise."""
 
     def close(self) -> None:
         """Free the simulators."""
 
 
 def evaluating_ranks(config: TrainConfig, ranks: int) -> int:
-    """How many of the first ranks evaluate on new simulators."""
+    """Count the first ranks that evaluate on new simulators."""
     if config.run.eval_every is None or evaluates_on_own(config, ranks):
         return 0
     return ranks if config.exchange.exchange == "none" else 1
@@ -85,11 +85,11 @@ def make_runner(
     site = Site(first, seeds_of([config.run.seed, comm.size + comm.rank])[0], folder, evaluation=True)
     layout = layout_of(simulators, environment)
     runner: EpisodeRunner | None = None
-    if comm.size > 1 and not kind_of(environment).calls_mpi:
+    if comm.size > 1 and not kind_of(environment).traits.calls_mpi:
         try:
             runner = ChildEvaluator(config, site, layout, isolated=simulators.isolated)
         except Exception as error:
-            log.warning("this rank pauses for evaluations, as a child process cannot play them (%s)", one_line(error))
+            log.warning("this rank pauses for evaluations, as a child process cannot run them (%s)", one_line(error))
     if runner is None:
         runner = InlineRunner(
             partial(SnapshotEvaluator, config, site, layout, make, isolated=simulators.isolated), deadlines
@@ -103,7 +103,9 @@ class _CancelledError(Exception):
 
 
 class InlineRunner:
-    """Plays when it is asked for the result. Training draws the same random numbers as without it."""
+    """Runs the episodes in the rank, when asked for the result. Training draws the same random numbers as
+    without it.
+    """
 
     def __init__(self, make_evaluator: Callable[[], SnapshotEvaluator], deadlines: RankDeadlines) -> None:
         self._limit = deadlines.simulators("a step of an evaluation")
@@ -119,11 +121,11 @@ class InlineRunner:
             )
 
     def submit(self, tensors: Tensors) -> None:
-        """Keep them."""
+        """Keep the tensors of a checkpoint for `result`."""
         self._tensors = tensors
 
     def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[PlayedEpisode] | None:
-        """Play now."""
+        """Run the episodes now, and return them, or None if they were `cancelled`."""
 
         def before_step() -> None:
             if cancelled():
@@ -131,7 +133,7 @@ class InlineRunner:
 
         try:
             with self._limit, kept_generators():
-                return self._evaluator.play(self._tensors, before_step)
+                return self._evaluator.run(self._tensors, before_step)
         except _CancelledError:
             return None
         finally:

@@ -1,4 +1,4 @@
-"""A rank's one simulator, which plays the episodes of evaluations between those of training. Local; no MPI.
+"""A rank's one simulator, which plays the episodes of evaluations between those of training.
 
 They are played within the step that ends an episode of training. That step then shows the first observation of the
 episode after them. So the layers above see only a slow reset: no learner, statistic, counter or file gets a step of an
@@ -30,13 +30,17 @@ class EpisodeRequest:
 
 
 class OwnSimulator(Layer):
-    """As `Simulators`, of which there must be one. It cuts an evaluation's episode after `max_steps`.
+    """A rank's only simulator, which runs the episodes of evaluations between those of training.
 
     It may step in a thread of its own. That thread alone takes from `requests` and adds to `finished`.
 
+    Args:
+        simulators: They must be one simulator.
+        max_steps: The steps after which an evaluation's episode is cut.
+
     Attributes:
-        requests: The episodes that it is to play.
-        finished: Those that it has played, each with the number of its evaluation.
+        requests: The episodes that it is to run.
+        finished: The episodes that it has run, each with the number of its evaluation.
         should_continue: Is called before each step of an evaluation. If it returns False, the simulator is given up.
         error: What has ended an evaluation. The next step raises it, since the one before has succeeded.
     """
@@ -56,17 +60,20 @@ class OwnSimulator(Layer):
         return 0 if self._is_evaluating else self._inner.oldest_episode
 
     def reset(self, seed: int) -> Array:
-        """As `Simulators.reset`."""
+        """Start an episode of training, and return its first observations."""
         observations = self._inner.reset(seed)
         self._transcribe_reset(observations)
         return observations
 
     def step(self, actions: Array, group: int = 0) -> Step:
-        """As `Simulators.step`."""
+        """Decode the policy's actions, and `take` them."""
         return self.take(self._inner.actions.decode(actions), group)
 
     def take(self, taken: Array, group: int = 0) -> Step:
-        """As `Simulators.take`. Raises RolloutAbandonedError once the simulator has been given up."""
+        """Take a step of training, and run the requested episodes if it ends one.
+
+        Raises RolloutAbandonedError once the simulator has been given up.
+        """
         self.raise_error()
         if self._is_evaluating:
             raise RolloutAbandonedError
@@ -82,7 +89,7 @@ class OwnSimulator(Layer):
         return step
 
     def finish(self) -> None:
-        """After training: drop its unfinished episode, and play the requests that are left. Raises as a step does."""
+        """Drop the unfinished episode of training, and run the remaining requests. Raises as a step does."""
         if self.requests and not self._is_evaluating and self.should_continue():
             self._run_requests(self._inner.reset(self.requests[0].seed))
         self.raise_error()
@@ -95,10 +102,10 @@ class OwnSimulator(Layer):
             raise error
 
     def state(self) -> None:
-        """A resume begins a new episode, since a checkpoint may be written within one of an evaluation."""
+        """Save nothing, since a checkpoint may be written within an evaluation. A resume begins a new episode."""
 
     def restore(self, state: object) -> None:
-        """Raises ValueError."""
+        """Raise ValueError, since no state is ever saved."""
         raise ValueError("the state of a simulator that also evaluates cannot be restored")
 
     def _begins_episode(self, step: Step) -> bool:
@@ -106,7 +113,9 @@ class OwnSimulator(Layer):
         return bool(step.over.all()) and not self._inner.oldest_episode
 
     def _run_requests(self, first: Array) -> Array | None:
-        """From the `first` observations of an episode; returns those of the next one, or None if it was given up."""
+        """Run all requests from an episode's `first` observations. Returns the next episode's, or None if it was given
+        up.
+        """
         self._is_evaluating = True
         observations: Array | None = first
         while self.requests and observations is not None:
@@ -115,7 +124,7 @@ class OwnSimulator(Layer):
         return observations
 
     def _run(self, request: EpisodeRequest, observations: Array) -> Array | None:
-        """Play one episode. Returns the first observations of the next, or None if it was given up."""
+        """Run one episode. Returns the first observations of the next, or None if the simulator was given up."""
         round_ = Round(request.controller, self._inner, max_steps=self._max_steps)
         round_.join(observations, request.seed)
         while self.should_continue():

@@ -76,7 +76,7 @@ class PeriodicEvaluation(Callback, ABC):
         environment = self._config.environment
         recorder = self._trainer.recorder
         checkpointer = self._trainer.checkpointer
-        has_failed = kind_of(environment).has_failed
+        has_failed = kind_of(environment).traits.has_failed
         failure_share = fmean(episode.failed or has_failed(episode.values) for episode in episodes)
         episodes = cap_failures(episodes, episodes, environment)
         returns = tuple(episode.episode_return for episode in episodes)

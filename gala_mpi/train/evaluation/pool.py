@@ -1,4 +1,4 @@
-"""Which ranks play the episodes of an evaluation, and those that have arrived from them. Local; no MPI."""
+"""Which ranks play the episodes of an evaluation, and those that have arrived from them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,19 @@ ENDED = -1
 
 
 def episode_row(log_info: Sequence[str]) -> np.dtype[np.void]:
-    """What is sent of an episode. Its `values` are those of the info keys, or NaN."""
+    """Make the type of what is sent of an episode. Its `values` are those of the info keys, or NaN."""
     counts = [(name, "<i8") for name in ("evaluation", "rank", "length", "cut")]
     return np.dtype([*counts, ("episode_return", "<f8"), ("values", "<f8", (len(info_keys(log_info)),))])
 
 
-class Pool:
-    """Each evaluation has so many `episodes` in each of the `conditions`. Rank r of the `ranks` has condition r mod C.
+class EpisodePool:
+    """Deals the episodes of evaluations out to the ranks, and collects those that arrive from them.
+
+    Args:
+        ranks: The number of ranks. Rank r has condition r modulo `conditions`.
+        conditions: The number of operating conditions.
+        episodes: The number of each evaluation's episodes in each condition.
+        log_info: The run's --log-info.
 
     Attributes:
         ended: The ranks whose last row has arrived.
@@ -39,21 +45,23 @@ class Pool:
         self.ended: set[int] = set()
 
     def share(self, evaluation: int, rank: int) -> int:
-        """The episodes that a rank plays. They are dealt in turn, and each evaluation goes on where the last ended."""
+        """Count the episodes that a rank runs. They are dealt in turn, and each evaluation continues where the last
+        ended.
+        """
         place, condition = divmod(rank, self._conditions)
-        players = len(range(condition, self._ranks, self._conditions))
-        return len(range((place - evaluation * self._episodes) % players, self._episodes, players))
+        runners = len(range(condition, self._ranks, self._conditions))
+        return len(range((place - evaluation * self._episodes) % runners, self._episodes, runners))
 
-    def rows(self, rank: int, played: Sequence[tuple[int, PlayedEpisode]]) -> Array:
-        """The rows (n,) of a rank's episodes, each of which comes with the number of its evaluation."""
-        rows = np.zeros(len(played), self._row)
-        for place, (evaluation, one) in enumerate(played):
+    def rows(self, rank: int, episodes: Sequence[tuple[int, PlayedEpisode]]) -> Array:
+        """Make the rows (n,) of a rank's episodes, each of which comes with the number of its evaluation."""
+        rows = np.zeros(len(episodes), self._row)
+        for place, (evaluation, one) in enumerate(episodes):
             values = [one.values.get(key, math.nan) for key in self._keys]
             rows[place] = evaluation, rank, one.length, one.cut, one.episode_return, values
         return rows
 
     def last_row(self, rank: int) -> Array:
-        """The row (1,) which says that no other follows from this rank."""
+        """Make the row (1,) which says that no other follows from this rank."""
         return self.rows(rank, [(ENDED, PlayedEpisode(0, 0.0, 0, cut=False))])
 
     def add(self, rows: Array) -> None:
@@ -66,13 +74,13 @@ class Pool:
             self._arrived[evaluation][rank].append(PlayedEpisode(0, episode_return, length, bool(cut), values=given))
 
     def is_complete(self, evaluation: int, lost: Collection[int]) -> bool:
-        """Whether each rank has played its share, has ended, or is `lost`."""
+        """Return whether each rank has run its share, has ended, or is `lost`."""
         arrived = self._arrived[evaluation]
         awaited = set(range(self._ranks)).difference(self.ended, lost)
         return all(len(arrived[rank]) >= self.share(evaluation, rank) for rank in awaited)
 
     def take(self, evaluation: int) -> list[PlayedEpisode]:
-        """Remove its episodes, and return them by condition and rank.
+        """Remove an evaluation's episodes, and return them ordered by condition and rank.
 
         Where some are missing, each condition keeps as many as the one with the fewest, so that all count alike.
         """

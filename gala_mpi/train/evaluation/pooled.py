@@ -1,4 +1,4 @@
-"""--eval-simulators own: the ranks share the episodes of each evaluation, and pool the returns. Local.
+"""--eval-simulators own: the ranks share the episodes of each evaluation, and pool the returns.
 
 All ranks copy their policies when they see the run pass the same count of steps. Each plays its share with its own
 copy, as soon as its episode of training has ended. The returns reach all ranks by a stream, which nobody waits for
@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import math
 import threading
-from typing import cast
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.envs.spaces import Array
@@ -22,7 +21,7 @@ from gala_mpi.runs.checkpoint import Tensors
 from gala_mpi.train.callbacks.state import TrainingState
 from gala_mpi.train.evaluation.own_simulator import EpisodeRequest, OwnSimulator
 from gala_mpi.train.evaluation.periodic import PeriodicEvaluation
-from gala_mpi.train.evaluation.pool import Pool
+from gala_mpi.train.evaluation.pool import EpisodePool
 from gala_mpi.train.evaluation.snapshots import make_policy
 from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.trainer import Trainer
@@ -46,9 +45,9 @@ class EvaluationOnOwnSimulators(PeriodicEvaluation):
         self._rank = trainer.comm.rank
         self._member = self._rank if self._stream else 0
         self._interleaves = config.interleaves(trainer.comm.size)
-        conditions = len(kind_of(config.environment).training_conditions())
+        conditions = len(training_conditions(kind_of(config.environment)))
         sharing = config.sharing(trainer.comm.size)
-        self._pool = Pool(sharing, conditions, config.run.eval_episodes, config.environment.log_info)
+        self._pool = EpisodePool(sharing, conditions, config.run.eval_episodes, config.environment.log_info)
         batch = trainer.comm.size * trainer.simulators.count * config.learner.rollout_steps
         self._interval = max(config.run.eval_every or 1, batch)
         self._latest = trainer.position.start.total_steps // self._interval
@@ -115,7 +114,7 @@ class EvaluationOnOwnSimulators(PeriodicEvaluation):
         config = self._config
         if not (episodes := self._pool.share(number, self._member)):
             return
-        raw = cast(Simulators, self._simulator)
+        raw = self._simulator
         with kept_generators():
             policy = make_policy(config, tensors, raw)
             controller = make_controller(config.environment, policy, raw, greedy=config.run.eval_greedy)

@@ -101,7 +101,7 @@ class EvaluationServer:
     def evaluate(self, tensors: Tensors) -> list[PlayedEpisode]:
         """Run a policy's episodes. It ends early if the rank closes the child."""
         assert self._evaluator is not None
-        return self._evaluator.play(tensors, self._parent.raise_if_closed)
+        return self._evaluator.run(tensors, self._parent.raise_if_closed)
 
     def close(self) -> None:
         """Free the simulators."""

@@ -1,4 +1,4 @@
-"""Evaluates the policy in a snapshot of training, in whichever process is to play. It uses no MPI."""
+"""Evaluates the policy in a snapshot of training, in whichever process is to run. It uses no MPI."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from gala_mpi.envs.conditions import in_condition
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.layout import Layout, adopt
 from gala_mpi.envs.making import MakeEnv, make_one
@@ -32,7 +33,7 @@ def make_policy(config: TrainConfig, tensors: Tensors, simulators: Simulators) -
 
 
 class SnapshotEvaluator(Monitor):
-    """Plays the episodes of `gala-mpi eval --seed SEED --episodes N` in each condition of training.
+    """Runs the episodes of `gala-mpi eval --seed SEED --episodes N` in each condition of training.
 
     Evaluations are compared with each other for the best checkpoint, so each gets new simulators.
 
@@ -63,7 +64,7 @@ class SnapshotEvaluator(Monitor):
                 stream=(config.run.seed, 0),
                 site=site,
                 # The other ranks of such a simulator make their parts only at the start.
-                kept=kind_of(environment).calls_mpi,
+                kept=kind_of(environment).traits.calls_mpi,
                 own_process=config.environment.simulators == 1,
                 isolated=isolated,
             )
@@ -74,7 +75,7 @@ class SnapshotEvaluator(Monitor):
         # The simulators of training give the warnings on spaces.
         self.simulators.current.checks.skip_bounds()
 
-    def play(self, tensors: Tensors, before_step: Callable[[], None]) -> list[PlayedEpisode]:
+    def run(self, tensors: Tensors, before_step: Callable[[], None]) -> list[PlayedEpisode]:
         """Return all episodes of the policy in the tensors of a checkpoint. Raises SimulatorError."""
         self._before_step = before_step
         self._evaluations += 1
@@ -109,9 +110,9 @@ def _training_cases(config: TrainConfig) -> list[Case]:
     def count(environment: EnvironmentConfig) -> int:
         return count_episodes(environment, config.run.eval_episodes, acts_randomly=not config.run.eval_greedy)
 
-    first = laid_out(config.environment, count(config.environment), kind.evaluation_simulators)
+    first = laid_out(config.environment, count(config.environment), kind.traits.evaluation_simulators)
     # Simulators on several ranks are made only at the start, so they stay in the first condition.
-    others = [] if kind.calls_mpi else kind.training_conditions()[1:]
+    others = [] if kind.traits.calls_mpi else training_conditions(kind)[1:]
     by_label = {"": first} | {f"condition {one.name}": in_condition(first, one) for one in others}
     # The score is the mean over all episodes, so all conditions must have equally many.
     episodes = max(map(count, by_label.values()))

@@ -1,4 +1,4 @@
-"""Evaluation that costs no step: the training episodes of all ranks, summed by the stage in which they ended. Local.
+"""Evaluation that costs no step: the training episodes of all ranks, summed by the stage in which they ended.
 
 Rank 0 remembers its policy at the start of each stage. The sums travel with the ranks' meeting at the end of the run,
 so no rank waits for them. They are of this start alone, and not of one before a resume.
@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.envs.environments import Episode
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.runs.checkpoint import Checkpoint
 from gala_mpi.runs.trend import Sample
@@ -28,7 +29,7 @@ STAGES = 10
 LARGEST_BYTES = 2**23
 
 
-class Stages(Callback):
+class ReturnStages(Callback):
     """Divides the rest of the budget, or the time limit if that ends sooner, into STAGES equal parts.
 
     Args:
@@ -61,7 +62,7 @@ class Stages(Callback):
         self._first_fraction = stop_rule.spent_fraction()
         self._stage = 0
         self._first_simulator = checkpointer.identity.rank * config.environment.simulators
-        self._sums = np.zeros((STAGES, len(kind_of(config.environment).training_conditions()), 3))
+        self._sums = np.zeros((STAGES, len(training_conditions(kind_of(config.environment))), 3))
         # The steps of each simulator before each stage.
         self._starts = np.zeros(STAGES)
         self._shortest: Episode | None = None
@@ -72,9 +73,9 @@ class Stages(Callback):
 
     @property
     def sums(self) -> npt.NDArray[np.float64]:
-        """Of each stage and condition (STAGES, C, 3): this rank's episodes, and the sums of returns and of squares.
+        """This rank's episodes, sum of returns and sum of their squares, for each stage and condition (STAGES, C, 3).
 
-        Short episodes end first. If they earn more, the stages before a long one could end flatter, and are 0.
+        Short episodes end first. If they earn more, the stages before a long one could end would flatter, and are 0.
         """
         shortest = self._shortest
         longest = self._longest

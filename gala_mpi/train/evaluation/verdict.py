@@ -1,4 +1,4 @@
-"""Whether a run has ended below its best, or below a baseline that `eval` has stored in its folder. Local.
+"""Whether a run has ended below its best, or below a baseline that `eval` has stored in its folder.
 
 The evidence is that of --eval-every, or else the training episodes of `stages`.
 """
@@ -12,6 +12,7 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
+from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.choice import choose
@@ -23,7 +24,7 @@ from gala_mpi.runs.run_folder import RunInfo, config_file
 from gala_mpi.runs.trend import LEAST_EPISODES, Sample, Trend, best_before_fall, trend
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import CONFIG_BYTES, read_config
-from gala_mpi.train.evaluation.stages import Stages
+from gala_mpi.train.evaluation.stages import ReturnStages
 from gala_mpi.train.result import TrainResult
 from gala_mpi.units import count_of
 
@@ -51,7 +52,7 @@ def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
 
 
 def conclude(
-    result: TrainResult, info: RunInfo, *, stages: Stages, sums: npt.NDArray[np.float64], ranks: int, update: int
+    result: TrainResult, info: RunInfo, *, stages: ReturnStages, sums: npt.NDArray[np.float64], ranks: int, update: int
 ) -> list[str]:
     """Judge the run, store the verdict, and return the lines that tell it. Only the logging rank calls this.
 
@@ -61,7 +62,7 @@ def conclude(
         result: How the run has ended.
         info: The run's folder and id.
         stages: Has this rank's policy of each stage.
-        sums: The sum of `Stages.sums` over all ranks.
+        sums: The sum of `ReturnStages.sums` over all ranks.
         ranks: The number of ranks that learn.
         update: This rank's last update.
     """
@@ -108,7 +109,7 @@ def conclude(
     return lines
 
 
-def _keep_best(result: TrainResult, stages: Stages, best: Sample) -> str:
+def _keep_best(result: TrainResult, stages: ReturnStages, best: Sample) -> str:
     """Offer the policy of the `best` sample as the best checkpoint, and say when the run had that return."""
     if best.index < 0:
         return "before the resume"
@@ -119,21 +120,23 @@ def _keep_best(result: TrainResult, stages: Stages, best: Sample) -> str:
 
 
 def is_like_eval(config: TrainConfig) -> bool:
-    """Whether the run's own episodes compare with those of `eval`: undisturbed, held out, and in one condition."""
+    """Return whether the run's own episodes compare with those of `eval`: undisturbed, held out, and in one
+    condition.
+    """
     kind = kind_of(config.environment)
     is_training = config.run.eval_every is None
     if is_training and config.as_played().environment.disturb:
         return False
-    if kind.holds_out and (is_training or config.run.eval_simulators == "own"):
+    if kind.describe().holds_out and (is_training or config.run.eval_simulators == "own"):
         return False
-    return len(kind.training_conditions()) == 1
+    return len(training_conditions(kind)) == 1
 
 
 def _known_baselines(config: TrainConfig, info: RunInfo) -> list[Comparison]:
-    """Those that were played in this environment. There are none if a resume has changed it."""
+    """Read the baselines that `eval` has run in this environment. There are none if a resume has changed it."""
     try:
-        found = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
-        for segment in range(info.segment) if found else ():
+        baselines = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
+        for segment in range(info.segment) if baselines else ():
             text = read_file(config_file(info.folder, segment), CONFIG_BYTES).decode()
             earlier = read_config(text, "resume", str(info.folder))
             if environment_of(earlier.as_dict()) != environment_of(config.as_dict()):
@@ -141,4 +144,4 @@ def _known_baselines(config: TrainConfig, info: RunInfo) -> list[Comparison]:
     except (OSError, ValueError, ConfigError) as error:
         log.warning("the run is not compared with the baselines in %s (%s)", COMPARISONS_FILE, first_line(error))
         return []
-    return found
+    return baselines

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 
-def opening(trainer: Trainer, changes: Sequence[str]) -> str:
-    """What is trained and how, and the `changes` since the run that is resumed."""
+def describe_start(trainer: Trainer, changes: Sequence[str]) -> str:
+    """Say what is trained and how, followed by the `changes` since the run that is resumed."""
     banner = _banner(trainer.config, trainer.comm, trainer.info, trainer.peers.exchange.topology)
     warning = budget_warning(trainer.config, trainer.comm.size, trainer.simulators.agents)
     lines = [banner, *trainer.description, f"gradients by {trainer.algorithm.engine}"]
@@ -53,7 +53,7 @@ def _banner(config: TrainConfig, comm: MPI.Intracomm, info: RunInfo, topology: T
 
 
 def _graph(config: TrainConfig, topology: Topology) -> str:
-    """What it is, and that `auto` has chosen it, if so."""
+    """Name the topology, and say if `auto` has chosen it."""
     if topology.name not in TOPOLOGIES:
         return f"the edge list {topology.name}"
     return f"topology {called(config.exchange.topology, topology)}"
@@ -96,7 +96,8 @@ def closing(
 
 
 def _onward(result: TrainResult, new_steps: int, spent: bool) -> str:
-    budget, code = result.config.run.total_steps, result.config.code
+    budget = result.config.run.total_steps
+    code = result.config.code
     if not result.stopped and spent:
         return "" if new_steps else f"; all {budget:,} steps are done: raise --total-steps"
     if result.stopped and result.exit_code == EXIT_OK:
@@ -109,8 +110,16 @@ def _onward(result: TrainResult, new_steps: int, spent: bool) -> str:
 
 
 def cost(config: TrainConfig, steps: int, node_s: float, energies_j: Sequence[float]) -> str:
-    """What the training of this start has taken: hours of nodes and, as far as it was measured, energy."""
-    work, unit = kind_of(config.environment).work_of(steps)
+    """Say what this segment's training has taken: node hours and, as far as it was measured, energy.
+
+    Args:
+        config: The run's settings.
+        steps: The steps of this segment.
+        node_s: Its seconds, times the number of nodes.
+        energies_j: The joules that the GPUs and the processors have taken.
+    """
+    frames_per_step = kind_of(config.environment).traits.frames_per_step
+    work, unit = (steps * frames_per_step, "frames") if frames_per_step else (steps, "steps")
     millions = work / 1e6
     parts = [f"{node_s / 3600:.3g} node hours"]
     for whose, energy_j in zip(("GPUs", "processors"), energies_j, strict=True):

@@ -1,7 +1,7 @@
-"""Curves of a run for TensorBoard while it goes on, written by the one rank that speaks for it.
+"""Live curves of a run for TensorBoard, which the logging rank writes.
 
-They are those that this rank knows; `gala-mpi-analysis convert` makes those of all. This module is only for runs that
-ask for them: others need no TensorBoard.
+They show what this rank knows, while `gala-mpi-analysis convert` makes those of all ranks. Only runs that ask for them
+import this module, so others need no TensorBoard.
 """
 
 from __future__ import annotations
@@ -26,20 +26,29 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Curves:
-    """Writes a point every `every_s` seconds: return, info keys and speed of all ranks, and this one's records.
+class TensorBoardCurves:
+    """Writes the return, info keys and speed of all ranks, and this rank's own metrics.
 
-    The run has taken `agent_steps` until now. If the file cannot be written the run goes on without, with a warning.
+    If the file cannot be written, the run continues without it after a warning.
+
+    Args:
+        folder: Where the file is made.
+        every_s: The seconds between two points.
+        agent_steps: The steps that the run has taken until now.
+        metrics: Has this rank's latest values.
     """
 
     def __init__(self, folder: Path, every_s: float, agent_steps: int, metrics: Metrics) -> None:
-        self._folder, self._every_s, self._metrics = folder, every_s, metrics
-        self._steps, self._at_s = agent_steps, time.monotonic()
+        self._folder = folder
+        self._every_s = every_s
+        self._metrics = metrics
+        self._steps = agent_steps
+        self._at_s = time.monotonic()
         self._next_s = self._at_s + every_s
         self._file: BinaryIO | None = None
 
     def due(self) -> bool:
-        """Whether the next point is to be written."""
+        """Return whether the next point is to be written."""
         return time.monotonic() >= self._next_s
 
     def show(self, overview: Overview) -> None:
@@ -58,11 +67,12 @@ class Curves:
             self._write(step=overview.agent_steps, summary=Summary(value=known))
         except OSError as error:
             self._next_s = math.inf
-            log.warning("%s: the run goes on without curves for TensorBoard (%s)", self._folder, first_line(error))
-        self._steps, self._at_s = overview.agent_steps, now
+            log.warning("%s: the run continues without curves for TensorBoard (%s)", self._folder, first_line(error))
+        self._steps = overview.agent_steps
+        self._at_s = now
 
     def _open(self) -> None:
-        """Begin a file: TensorBoard knows them by the beginning of their names, and joins those of a folder."""
+        """Begin a file. TensorBoard knows its files by the beginning of their names, and joins those of a folder."""
         self._folder.mkdir(parents=True, exist_ok=True)
         name = f"events.out.tfevents.{time.time():010.0f}.{platform.node()}"
         self._file = (self._folder / name).open("xb", buffering=0)

@@ -1,4 +1,4 @@
-"""Gauges: what a rank's memory and its host's devices are at, and the energy that they take. Local.
+"""Gauges: what a rank's memory and its host's devices are at, and the energy that they take.
 
 A thread of its own looks, since a driver may take long to answer, or never does. It sleeps but for a millisecond in
 each interval, and lets go of the interpreter while it asks.
@@ -27,14 +27,14 @@ LAST_LOOK_S = 2.0
 log = logging.getLogger(__name__)
 
 
-class Device(Protocol):
-    """What can be looked at. `energy_j` counts from an instant before the first look."""
+class GaugedDevice(Protocol):
+    """A device whose use can be sampled. Its `energy_j` counts from an instant before the first sample."""
 
     name: str
     is_gpu: bool
 
     def look(self) -> dict[str, float]:
-        """The columns of `devices` but for its name."""
+        """Return the columns of the table `devices`, except the name."""
 
 
 class Processor:
@@ -44,28 +44,35 @@ class Processor:
 
     def __init__(self, folder: Path) -> None:
         self.name = f"{(folder / 'name').read_text().strip()} ({folder.name})"
-        self._counter, self._range = folder / "energy_uj", int((folder / "max_energy_range_uj").read_text()) + 1
-        self._last, self._at_s, self._energy_j = int(self._counter.read_text()), time.monotonic(), 0.0
+        self._counter = folder / "energy_uj"
+        self._range = int((folder / "max_energy_range_uj").read_text()) + 1
+        self._last = int(self._counter.read_text())
+        self._at_s = time.monotonic()
+        self._energy_j = 0.0
 
     def look(self) -> dict[str, float]:
-        """Its counter begins anew after some minutes at full load."""
-        now, now_s = int(self._counter.read_text()), time.monotonic()
-        taken_j, passed_s = (now - self._last) % self._range / 1e6, now_s - self._at_s
-        self._last, self._at_s, self._energy_j = now, now_s, self._energy_j + taken_j
+        """Sample the energy counter, which wraps around after some minutes at full load."""
+        now = int(self._counter.read_text())
+        now_s = time.monotonic()
+        taken_j = (now - self._last) % self._range / 1e6
+        passed_s = now_s - self._at_s
+        self._last = now
+        self._at_s = now_s
+        self._energy_j = self._energy_j + taken_j
         power_w = taken_j / passed_s if passed_s > 0 else math.nan
         return {"utilisation": math.nan, "memory_bytes": math.nan, "power_w": power_w, "energy_j": self._energy_j}
 
 
 def processors(powercap: Path = POWERCAP) -> Iterator[Processor]:
-    """The processors whose energy this user may read; on most systems root alone may."""
+    """Find the processors whose energy this user may read. On most systems only root may."""
     for folder in sorted(powercap.glob("intel-rapl:*")):
         try:
-            found = Processor(folder)
+            processor = Processor(folder)
         except (OSError, ValueError):
             continue
         # Other counters are of parts of a package, or of all the machine.
-        if found.name.startswith(("package", "dram")):
-            yield found
+        if processor.name.startswith(("package", "dram")):
+            yield processor
 
 
 class Gpu:
@@ -74,19 +81,20 @@ class Gpu:
     is_gpu = True
 
     def __init__(self, nvml: Any, uuid: str) -> None:
-        self._nvml, self._handle = nvml, nvml.nvmlDeviceGetHandleByUUID(uuid)
+        self._nvml = nvml
+        self._handle = nvml.nvmlDeviceGetHandleByUUID(uuid)
         self.name = f"GPU {nvml.nvmlDeviceGetIndex(self._handle)} ({nvml.nvmlDeviceGetName(self._handle)})"
         self._begin_mj = self._ask(nvml.nvmlDeviceGetTotalEnergyConsumption)
 
     def _ask(self, question: Callable[[Any], float]) -> float:
-        """NaN: this GPU does not tell."""
+        """Ask the driver, and return NaN if this GPU does not report that value."""
         try:
             return float(question(self._handle))
         except self._nvml.NVMLError:
             return math.nan
 
     def look(self) -> dict[str, float]:
-        """The driver itself counts the energy, since Volta."""
+        """Sample the GPU. Since Volta, the driver itself counts the energy."""
         nvml = self._nvml
         return {
             "utilisation": self._ask(lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100),
@@ -97,7 +105,7 @@ class Gpu:
 
 
 def gpus(uuids: Collection[str]) -> list[Gpu]:
-    """The GPUs of these names; none without the extra `gpu`, or if the driver does not know one of them."""
+    """Open the GPUs with these UUIDs. There are none without the extra `gpu`, or if the driver lacks one of them."""
     try:
         import pynvml
     except ImportError:
@@ -109,8 +117,8 @@ def gpus(uuids: Collection[str]) -> list[Gpu]:
         return []
 
 
-def uuid_of(device: torch.device) -> str | None:
-    """The name by which the driver knows a GPU; None for a processor."""
+def gpu_uuid(device: torch.device) -> str | None:
+    """Return the name by which the driver knows a GPU, or None for a processor."""
     return f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else None
 
 
@@ -126,13 +134,21 @@ def sample_memory() -> dict[str, int]:
 
 
 class Gauges:
-    """Looks every `every_s` seconds, at once and at the end too; rows go to `journal`.
+    """Samples a rank's memory and its node's devices, at the start, at intervals and at the end.
 
-    `devices`, if given, finds those of this host; it is called in the thread.
+    A thread of its own does that, since a driver may take long to answer, or never does. It works for about a
+    millisecond in each interval, and releases the GIL while it asks.
+
+    Args:
+        journal: Gets the rows.
+        every_s: The seconds between two samples.
+        devices: Finds the devices of this node, within the thread. It is None if another rank samples them.
     """
 
-    def __init__(self, journal: Journal, every_s: float, devices: Callable[[], Sequence[Device]] | None) -> None:
-        self._journal, self._every_s, self._find = journal, every_s, devices
+    def __init__(self, journal: Journal, every_s: float, devices: Callable[[], Sequence[GaugedDevice]] | None) -> None:
+        self._journal = journal
+        self._every_s = every_s
+        self._find = devices
         self._energy_j = (math.nan, math.nan) if devices else (0.0, 0.0)
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gauges", daemon=True)
@@ -147,8 +163,8 @@ class Gauges:
         except (OSError, ValueError, KeyError, psutil.Error) as error:
             log.warning("resource monitoring is disabled: %s", first_line(error))
 
-    def _look(self, devices: Sequence[Device]) -> float:
-        """Add a row for each thing to be looked at; seconds until the next time."""
+    def _look(self, devices: Sequence[GaugedDevice]) -> float:
+        """Add a row for the memory and for each device, and return the seconds until the next sample."""
         self._journal.add("memory", **sample_memory())
         of_gpus: list[float] = []
         of_processors: list[float] = []
@@ -161,9 +177,9 @@ class Gauges:
         return self._every_s
 
     def close(self) -> tuple[float, float]:
-        """Look for the last time; joules that the host's GPUs, and its processors, have taken since the start.
+        """Take a last sample, and return the joules that the node's GPUs and its processors have taken since the start.
 
-        NaN if that is not known, 0 if another rank looks at them.
+        They are NaN if that is not known, and 0 if another rank samples these devices.
         """
         self._ending.set()
         self._thread.join(LAST_LOOK_S)

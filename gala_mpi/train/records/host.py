@@ -1,4 +1,4 @@
-"""What a rank's file says of the place where it ran, for whoever reads it long after. Local.
+"""What a rank's file says of the place where it ran, for whoever reads it long after.
 
 Attributes of the root, each a number, a list of numbers or a line of text: so programs like h5dump show them as they
 are. What is not known is left out. Of the environment's variables those named here are kept, and no others: there
@@ -29,8 +29,16 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 def host(device: torch.device, environ: Mapping[str, str], redact: Redactor) -> dict[str, Any]:
-    """The attributes of a rank whose policy lives on `device`. `redact` removes private values from the command."""
-    found = {
+    """Describe where a rank runs, as attributes of its metrics file. What is not known is left out.
+
+    Each is a number, a list of numbers or a line of text, so that programs like h5dump show it as it is.
+
+    Args:
+        device: The device of the rank's policy.
+        environ: Only Slurm's variables named here are kept from it, since others may hold secrets.
+        redact: Removes private values from the command line.
+    """
+    attributes = {
         "cpu": _cpu(Path("/proc/cpuinfo")),
         "gpu": torch.cuda.get_device_name(device) if device.type == "cuda" else None,
         "cores": sorted(os.sched_getaffinity(0)),
@@ -43,21 +51,21 @@ def host(device: torch.device, environ: Mapping[str, str], redact: Redactor) -> 
     # Arguments and names of jobs may be no text.
     return {
         name: value.encode(errors="replace").decode() if isinstance(value, str) else value
-        for name, value in found.items()
+        for name, value in attributes.items()
         if value is not None
     }
 
 
 def _cpu(cpuinfo: Path) -> str:
-    """The name of the processor; where the system has none, its kind."""
+    """Return the name of the processor, or its architecture where the system has no name."""
     names = (line.partition(":")[2].strip() for line in _lines(cpuinfo) if line.startswith("model name"))
     return next(names, platform.machine())
 
 
 def memory_limit(own: Path, cgroups: Path) -> int:
-    """Bytes that this process may use, with those of its group: the host's memory, or less if a group is allowed less.
+    """Return the bytes that this process and its cgroup may use: the host's memory, or less if a cgroup limits it.
 
-    `own` has the groups of the process, `cgroups` their limits.
+    The file `own` lists the cgroups of the process, and the folder `cgroups` has their limits.
     """
     limits = [psutil.virtual_memory().total]
     for line in _lines(own):
@@ -73,7 +81,7 @@ def memory_limit(own: Path, cgroups: Path) -> int:
 
 
 def commit(checkout: Path) -> str | None:
-    """The commit of a checkout of git, without a process of its own; None if it is none."""
+    """Read the commit of a git checkout without starting a process. Returns None if the folder is no checkout."""
     git = checkout / ".git"
     if pointer := _lines(git):
         # A work tree beside the first.
@@ -88,7 +96,7 @@ def commit(checkout: Path) -> str | None:
 
 
 def _lines(path: Path) -> list[str]:
-    """The lines of a small file; none if it cannot be read."""
+    """Read the lines of a small file, or none if it cannot be read."""
     try:
         return path.read_text("utf-8", "replace").splitlines()
     except OSError:

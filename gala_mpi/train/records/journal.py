@@ -50,7 +50,9 @@ class Journal:
         self._waiting.append((table, {"time_s": self._clock(), "update": self._update, **row}))
 
     def log(self, kind: str, what: str, ranks: Sequence[int] | None = None) -> None:
-        """Add an event, one of `schema.EVENTS`, to be found with each of `ranks`; None: with this one."""
+        """Add an event, one of `schema.EVENTS`, for each of the `ranks` that it concerns. By default that is
+        this rank.
+        """
         stored = text(self._redact(what))
         for rank in [self._rank] if ranks is None else ranks:
             self.add("events", kind=kind, rank=rank, text=stored)

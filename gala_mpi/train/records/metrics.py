@@ -1,4 +1,4 @@
-"""A rank's metrics: which values of its parts go into which row, and what its file says of the run. Local."""
+"""A rank's metrics: which values of its parts go into which row, and what its file says of the run."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ PACKAGES = ("torch", "mpi4py", "gymnasium", "ale-py", "numpy", "h5py")
 
 @cache
 def package_versions() -> Mapping[str, str]:
-    """The installed versions of `PACKAGES`, which take some milliseconds each to look up."""
+    """Look up the installed versions of `PACKAGES`, which takes some milliseconds for each."""
     return {name: version(name) for name in PACKAGES}
 
 
 def _number(name: str, value: Any) -> float:
-    """A Python or NumPy number, or an array or tensor of one element, as a float."""
+    """Convert a Python or NumPy number, or an array or tensor of one element, to a float."""
     with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
         number = value.item() if hasattr(value, "item") else value
         if not isinstance(number, str | bytes):
@@ -86,7 +86,14 @@ class Metrics:
         self._episodes = 0
 
     def note_episodes(self, time_s: float, update: int, agent_steps: int, episodes: list[Episode]) -> None:
-        """A row for each finished episode, and one for each of its info values."""
+        """Add a row for each finished episode, and one for each of its info values.
+
+        Args:
+            time_s: The training time at which they ended.
+            update: The update that they belong to.
+            agent_steps: This rank's steps at that time.
+            episodes: The episodes.
+        """
         add = self.file.append_in_order
         for one in episodes:
             add("episodes", time_s, update, agent_steps, one.env_index, one.episode_return, one.length)
@@ -95,12 +102,29 @@ class Metrics:
             self._episodes += 1
 
     def note_progress(self, time_s: float, update: int, agent_steps: int, total_steps: int, share: float) -> None:
-        """A row of `progress`."""
+        """Add a row to the table `progress`.
+
+        Args:
+            time_s: The training time.
+            update: The update under way, or the last one.
+            agent_steps: This rank's steps, including those of the update under way.
+            total_steps: The steps of all ranks.
+            share: The fraction of its rollout that the update under way has collected.
+        """
         self.file.append_in_order("progress", time_s, update, agent_steps, total_steps, share)
 
     def note_scalar(self, time_s: float, update: int, agent_steps: int, name: str, value: float) -> None:
-        """A row of `scalars`. Raises ValueError for a name that cannot be stored, TypeError for what is no number."""
-        stored, number = stored_name(name), _number(name, value)
+        """Add a row to the table `scalars`.
+
+        Args:
+            time_s: The training time.
+            update: The number of this rank's updates.
+            agent_steps: Their steps.
+            name: One that cannot be stored raises ValueError.
+            value: What is no number raises TypeError.
+        """
+        stored = stored_name(name)
+        number = _number(name, value)
         self.file.append("scalars", time_s=time_s, update=update, agent_steps=agent_steps, name=stored, value=number)
         self._latest[f"scalars/{name}"] = number
 
@@ -111,30 +135,45 @@ class Metrics:
         total_steps: int,
         returns: Sequence[float],
         lengths: Sequence[int],
+        *,
         values: Mapping[str, float] | None = None,
     ) -> None:
-        """A row of `evaluations`, from at least one episode, and one for the mean of each info key in `values`."""
+        """Add a row to the table `evaluations`, and one to `evaluation_info` for each info key.
+
+        Args:
+            time_s: The training time at which the policy was copied.
+            update: The number of this rank's updates at that time.
+            total_steps: The steps of all ranks at that time.
+            returns: The returns of at least one episode.
+            lengths: The lengths of these episodes.
+            values: The mean of each info key.
+        """
         when = {"time_s": time_s, "update": update, "total_steps": total_steps}
-        found = {
+        summary = {
             "mean_return": float(np.mean(returns)),
             "std_return": float(np.std(returns)),
             "mean_length": float(np.mean(lengths)),
         }
-        self.file.append("evaluations", **when, episodes=len(returns), **found)
-        self._latest |= {f"evaluations/{name}": value for name, value in found.items()}
+        self.file.append("evaluations", **when, episodes=len(returns), **summary)
+        self._latest |= {f"evaluations/{name}": value for name, value in summary.items()}
         for name, value in (values or {}).items():
             self.file.append("evaluation_info", **when, name=stored_name(name), value=value)
             self._latest[f"evaluation_info/{name}"] = value
 
     def take_latest(self) -> dict[str, float]:
-        """The newest scalars and evaluation since the last call, by their tags in TensorBoard."""
-        latest, self._latest = self._latest, {}
+        """Return the newest scalars and evaluation since the last call, by their tags in TensorBoard."""
+        latest = self._latest
+        self._latest = {}
         return latest
 
     def note_update(self, time_s: float, update: int, agent_steps: int, metrics: Mapping[str, SupportsFloat]) -> None:
-        """A row of the update, of the profile and of each rank that is heard.
+        """Add a row to the tables `updates` and `profile`, and one to `neighbours` for each rank that is heard.
 
-        `ExchangeCounters` has columns of `updates`, by the same names. `metrics` without a column are scalars.
+        Args:
+            time_s: The training time at which the update ended.
+            update: Its number.
+            agent_steps: This rank's steps.
+            metrics: The algorithm's metrics. Those without a column in `updates` become scalars.
         """
         when: dict[str, Any] = {"time_s": time_s, "update": update}
         given = {name: float(term) for name, term in metrics.items()}
@@ -174,7 +213,7 @@ class Metrics:
         self._sketch_if_due("sketches", values, time_s, update)
 
     def sketch_gradient_if_due(self, time_s: float, update: int) -> None:
-        """The same of the gradient, which is that for `update`."""
+        """Sketch the gradient for `update`, at the first call after each instant t0 + k * interval."""
         self._sketch_if_due("gradient_sketches", lambda: self._flat.grad.cpu().numpy(), time_s, update)
 
     def _sketch_if_due(

@@ -1,4 +1,4 @@
-"""Keeps the latest prediction of a learner's model in the run's folder, for the report. Local."""
+"""Keeps the latest prediction of a learner's model in the run's folder, for the report."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ log = logging.getLogger(__name__)
 
 
 def keep_prediction(info: RunInfo, prediction: Prediction) -> None:
-    """Write it in place of the last one. A failure is a warning."""
+    """Store the latest prediction of the learner's model for the report, in place of the last. A failure is a
+    warning.
+    """
     values = prediction.real.T.tolist(), prediction.predicted.T.tolist(), prediction.deviations.tolist()
     courses = tuple(
         Course(signal.name, signal.unit, tuple(real), tuple(predicted), deviation)
