@@ -20,7 +20,7 @@ from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
-from gala_mpi.train.settings.inheritance import check_meaning
+from gala_mpi.settings.resolve import check_meaning
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
 CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--budget", "per-rank", "--hidden", "16"]

@@ -5,6 +5,7 @@ from dataclasses import replace
 import hidden_speed
 import numpy as np
 import pytest
+from commands import run_export
 from conftest import either
 from hidden_speed import Cart
 from history_jobs import BASE, ENV, PATH, as_in_training, stored
@@ -13,14 +14,13 @@ from several import train_all
 import gala_mpi
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.export import command
 from gala_mpi.runs.datasets.loading import load
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
+from gala_mpi.settings.resolve import check_meaning
 from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.inheritance import check_meaning
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
 CART = [*ENV, "--simulators", "2", "--hidden", "16", "--max-action-change", "3", "--initial-action", "30"]
@@ -70,7 +70,7 @@ def test_training_evaluation_and_predict_act_alike_and_keep_the_limit(runs, name
 
 def test_the_export_says_what_its_user_must_do(runs, tmp_path):
     for name in ("p.c", "p.pt2"):
-        said = command.report([str(runs / "corrected"), *ENV, "--out", str(tmp_path / name)])
+        said = run_export([str(runs / "corrected"), *ENV, "--out", str(tmp_path / name)])
         assert "for the rate limit: pass it on" in said and "pass its action as base_action" in said
 
 

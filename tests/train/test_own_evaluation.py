@@ -7,10 +7,10 @@ import pytest
 from ledger_plant import LENGTH
 from toy_plant import task_fixture  # noqa: F401
 
+from gala_mpi.control.controllers import BatchController
 from gala_mpi.envs.background import Background
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.baselines import Baseline
 from gala_mpi.evaluation.episodes import PlayedEpisode
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
@@ -45,7 +45,7 @@ def test_an_evaluation_waits_for_all_but_lost_and_ended_ranks_and_weighs_conditi
     assert pool.take(1) == episodes[:2]
 
 
-class Pushing(Baseline):
+class Pushing(BatchController):
     """It raises the level by 0.5 in each step, and fails after so many."""
 
     def __init__(self, steps=1000):

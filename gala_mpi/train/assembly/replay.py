@@ -19,7 +19,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithms.base import Earlier, algorithm_class
 from gala_mpi.mpi.collective import on_all_ranks, on_first_rank
 from gala_mpi.runs.datasets.loading import has_spaces, joined, load, newest
-from gala_mpi.runs.datasets.origin import Origin
+from gala_mpi.runs.datasets.origin import Origin, holds_period_means
 from gala_mpi.runs.datasets.recording import AGENT_BITS
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import Resumption
@@ -202,7 +202,7 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
 def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:
     """Return whether a file of this run may have other dynamics or rewards than the environment has now."""
     environment = config.as_played().environment
-    if kind_of(environment).observed_means_in(file.format):
+    if holds_period_means(file.format, environment):
         return True
     if (stored := Origin.read(file.about.get("environment"))) is None:
         return False

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi.control.controller_digests import check_unedited
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.checks.scales import action_warnings, scale_warnings, watch_signals
 from gala_mpi.envs.conditions import compare_spaces
@@ -20,6 +19,7 @@ from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.envs.space_json import describe_spaces
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.episodes import longest_episode
+from gala_mpi.evaluation.policy import check_unedited
 from gala_mpi.files import first_line
 from gala_mpi.mpi.collective import on_all_ranks, on_first_rank
 from gala_mpi.runs.controller_file import write_digests

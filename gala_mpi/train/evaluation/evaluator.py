@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from gala_mpi.control.controllers import BLOCK_SIZE
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
@@ -21,7 +22,6 @@ from gala_mpi.envs.layout import layout_of
 from gala_mpi.envs.making import MakeEnv
 from gala_mpi.envs.seeding import seeds_of
 from gala_mpi.evaluation.episodes import PlayedEpisode
-from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.runs.checkpoint import Tensors
 from gala_mpi.settings import TrainConfig
 from gala_mpi.train.evaluation.process import ChildEvaluator

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from gala_mpi.control.controllers import BatchController
 from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.layer import Layer
 from gala_mpi.envs.spaces import Array
-from gala_mpi.evaluation.baselines import Baseline
-from gala_mpi.evaluation.episodes import PlayedEpisode, Round
+from gala_mpi.evaluation.episodes import PlayedEpisode, run_joined_episode
 from gala_mpi.train.coordination.handover import RolloutAbandonedError
 
 
@@ -25,7 +25,7 @@ class EpisodeRequest:
     """One episode of an `evaluation`. The `seed` is for the controller's noise, and for a reset if that is needed."""
 
     evaluation: int
-    controller: Baseline
+    controller: BatchController
     seed: int
 
 
@@ -125,15 +125,32 @@ class OwnSimulator(Layer):
 
     def _run(self, request: EpisodeRequest, observations: Array) -> Array | None:
         """Run one episode. Returns the first observations of the next, or None if the simulator was given up."""
-        round_ = Round(request.controller, self._inner, max_steps=self._max_steps)
-        round_.join(observations, request.seed)
-        while self.should_continue():
-            try:
-                step = round_.step()
-                for episode in round_.episodes:
-                    self.finished.append((self.requests.popleft().evaluation, episode))
-                    return self._inner.reset(request.seed) if episode.cut else step.observations.copy()
-            except Exception as error:
-                self.error = error
-                return None
-        return None
+        is_asking = False
+
+        def should_continue() -> bool:
+            nonlocal is_asking
+            is_asking = True
+            answer = self.should_continue()
+            is_asking = False
+            return answer
+
+        try:
+            outcome = run_joined_episode(
+                request.controller,
+                self._inner,
+                observations,
+                seed=request.seed,
+                max_steps=self._max_steps,
+                should_continue=should_continue,
+            )
+        except Exception as error:
+            # An error of the exchange, which runs within `should_continue`, must not wait for the next step.
+            if is_asking:
+                raise
+            self.error = error
+            return None
+        if outcome is None:
+            return None
+        episode, next_observations = outcome
+        self.finished.append((self.requests.popleft().evaluation, episode))
+        return next_observations

@@ -13,11 +13,11 @@ import cloudpickle
 import gymnasium
 import torch
 
+from gala_mpi.control.controllers import BLOCK_SIZE
 from gala_mpi.envs.instance import Site
 from gala_mpi.envs.layout import Layout
 from gala_mpi.envs.workers.channel import ChildProcess, LostWorkerError, Parent
 from gala_mpi.evaluation.episodes import PlayedEpisode
-from gala_mpi.learning.policies.player import BLOCK_SIZE
 from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Tensors
 from gala_mpi.settings import TrainConfig
 from gala_mpi.train.evaluation.snapshots import SnapshotEvaluator

@@ -18,18 +18,15 @@ from gala_mpi.evaluation.evaluator import Case, Evaluator, Monitor, count_episod
 from gala_mpi.evaluation.fresh_simulators import FreshSimulators
 from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.gossip.moments import NONE
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Tensors
+from gala_mpi.runs.checkpoint import Tensors
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.user_code import SimulatorError, note_progress
 
 
 def make_policy(config: TrainConfig, tensors: Tensors, simulators: Simulators) -> Policy:
     """Make the policy among the tensors of a checkpoint."""
-    named = {name.removeprefix(PARAMETERS): one for name, one in tensors.items() if name.startswith(PARAMETERS)}
-    learned = Learned("the policy", 0, named, tensors.get(MOMENTS, NONE))
-    return make_again(config, simulators.observations, simulators.actions, learned)
+    return make_again(config, simulators.observations, simulators.actions, Learned.from_tensors(tensors))
 
 
 class SnapshotEvaluator(Monitor):

@@ -59,10 +59,18 @@ def _graph(config: TrainConfig, topology: Topology) -> str:
     return f"topology {called(config.exchange.topology, topology)}"
 
 
-def closing(
-    trainer: Trainer, result: TrainResult, nodes: int, energy_j: Sequence[float], verdict: Sequence[str]
+def describe_end(
+    trainer: Trainer, result: TrainResult, *, nodes: int, energy_j: Sequence[float], verdict: Sequence[str]
 ) -> str:
-    """How the run has ended, with the lines of its `verdict`, what it took, and how to continue it."""
+    """Say how the run has ended, what it took, and how to continue it.
+
+    Args:
+        trainer: The logging rank.
+        result: The run's result.
+        nodes: The number of nodes in the job.
+        energy_j: The joules that its GPUs and its processors have taken.
+        verdict: The lines that compare the run with its best and with baselines.
+    """
     config = trainer.config
     run_table = trainer.peers.run_table
     new_steps = result.total_steps - trainer.position.start.total_steps

@@ -17,11 +17,11 @@ def keep_prediction(info: RunInfo, prediction: Prediction) -> None:
     warning.
     """
     values = prediction.real.T.tolist(), prediction.predicted.T.tolist(), prediction.deviations.tolist()
-    courses = tuple(
-        Course(signal.name, signal.unit, tuple(real), tuple(predicted), deviation)
-        for signal, real, predicted, deviation in zip(prediction.signals, *values, strict=True)
-    )
     try:
+        courses = tuple(
+            Course(signal.name, signal.unit, tuple(real), tuple(predicted), deviation)
+            for signal, real, predicted, deviation in zip(prediction.signals, *values, strict=True)
+        )
         write_prediction(
             info.folder, info.run_id, StoredPrediction(courses, prediction.fitted_steps, prediction.horizon)
         )

@@ -1,6 +1,5 @@
 """Runs that are stopped within a rollout, and resumed: mpirun -n 2 python tests/support/programs/chains.py CHECK..."""
 
-import json
 import re
 import shutil
 import signal
@@ -311,7 +310,7 @@ def alive():
             watch = Observer(run)
             assert wait_until(lambda: (watch.look(1).steps, watch.look(1).episodes) == (all_steps, 2 * WORLD.size), 60)
             assert watch.look(1).time_s > 0
-            assert wait_until(lambda: json.loads(status.report([str(run), "--json"])[0])["steps"] == all_steps, 60)
+            assert wait_until(lambda: status.status_of(run).steps == all_steps, 60)
             found = find(read_run(run), "alive")
             assert len(found.curve) == 2 * WORLD.size and round(found.speed["agent_steps"].sum()) == all_steps
             Path("seen").touch()
