@@ -12,7 +12,7 @@ from gymnasium.spaces import Box
 from gala_mpi.envs.solvers.solver_log import writers_in
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.transitions import transition_type
-from gala_mpi.learning.algorithms.off_policy.replay import Replay
+from gala_mpi.learning.algorithms.off_policy.replay import ReplayBuffer
 from gala_mpi.train.callbacks import memory_growth
 from gala_mpi.train.callbacks.memory_growth import Growth, MemoryGrowthWarning, notable_growth_bytes, ranks_on_node
 
@@ -118,7 +118,7 @@ def test_only_the_ranks_of_its_node_share_the_limit(rank, caplog, monkeypatch, l
 def test_a_replay_that_fills_is_no_leak(rank, caplog, is_replay):
     row = transition_type(Observations.of(Box(0, 1, (1000,))), Actions.of(Box(0, 1, (1,))))
     # Too large for memory that earlier tests have freed, which calloc would clear, and so touch, all at once.
-    replay = Replay(row, 200_000)
+    replay = ReplayBuffer(row, 200_000)
 
     def step():
         replay.add(np.ones(800, row))

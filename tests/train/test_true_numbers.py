@@ -120,7 +120,7 @@ def test_statistics_of_centred_rewards_carry_over_if_they_fit(reward, kept):
     normaliser.moments[:] = [1000, 1000, 10, 10, 1000], [1, 0.01, 100, 1, 0], [0, 10, 50, 0, 1e5]
     normaliser.change_environment()
     assert not normaliser.moments.any()
-    normaliser.rewards_of(Step(None, np.float32([reward] * 2), no, no, ~no, no, None))
+    normaliser.learning_rewards(Step(None, np.float32([reward] * 2), no, no, ~no, no, None))
     assert normaliser.moments[0, [0, 1, 4]].tolist() == [1000 * kept + 2] * 3
 
 
