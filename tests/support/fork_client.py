@@ -40,7 +40,7 @@ def ask(address: str, args: list[str]) -> int:
     connection.sendmsg([marshal.dumps(request)], [rights])
     (pid,) = NUMBER.unpack(connection.recv(NUMBER.size))
     if "PMI_FD" in os.environ:
-        # Hydra must see the output end when the fork ends it (`exit_rank` in src/watch.c).
+        # Hydra must see the output end when the fork ends it (`exit_rank` in src/native/watch.c).
         for fd in inherited:
             if stat.S_ISFIFO(os.fstat(fd).st_mode):
                 os.close(fd)
