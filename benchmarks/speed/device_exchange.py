@@ -26,10 +26,10 @@ from mpi4py import MPI
 from torch import nn
 
 import gala_mpi
+from gala_mpi.diagnostics.doctor.gpu_checks import assigned_gpu
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.train.machine.devices import gpu_of
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.cuda.driver import Device
@@ -117,7 +117,7 @@ def main() -> None:
     args = parser.parse_args()
     if not (torch.cuda.is_available() or args.dry_run):
         sys.exit("device_exchange.py: error: torch can use no GPU here")
-    device = gpu_of(COMM.rank)
+    device = assigned_gpu(COMM.rank)
     if device is None:
         sys.exit("device_exchange.py: error: no NVIDIA GPU; rehearse with gpu.sh --dry-run --only exchange")
     if not args.dry_run:

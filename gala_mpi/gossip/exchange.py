@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -13,19 +13,12 @@ from mpi4py import MPI
 from gala_mpi import _native
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.given import share_parameters
-from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.membership.neighbours import InNeighbour
-from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import NONE, Moments, merge
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology
-from gala_mpi.gossip.topology.shared_topology import topology_on_all_ranks
 from gala_mpi.gossip.traffic import ExchangeCounters
-from gala_mpi.gossip.transport.mailboxes import gossip_bytes
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import Deadlines
-from gala_mpi.mpi.window import may_call_from_threads, node_leaders
-from gala_mpi.settings import ExchangeConfig
 
 
 class Exchange(Protocol):
@@ -212,46 +205,3 @@ class AllReduce(NoExchange):
         if not self._all_stop:
             self._stop = (self._comm.size + 1) ** (1 + self.interrupted)
             self.average_gradient(self._flat.grad.zero_())
-
-
-def make_exchange(
-    config: ExchangeConfig,
-    flat: FlatParameters,
-    comm: MPI.Intracomm,
-    progress_thread: ProgressThread,
-    while_waiting: Callable[[], None],
-    watchdog: Deadlines,
-    membership: MembershipTable,
-    moments: Moments = NONE,
-) -> Exchange:
-    """The exchange that the configuration asks for; it merges `moments` as it does parameters. Collective."""
-    if config.exchange == "allreduce":
-        return AllReduce(flat, comm, config.neighbour_timeout_s, watchdog, moments)
-    if config.exchange == "none":
-        return NoExchange(flat, comm)
-    return Gossip(
-        flat,
-        comm,
-        config.topology,
-        wire=config.wire,
-        max_staleness=config.max_staleness,
-        neighbour_timeout_s=config.neighbour_timeout_s,
-        delivery=progress_thread,
-        on_divergence=config.on_divergence,
-        while_waiting=while_waiting,
-        roster=membership,
-        moments=moments,
-    )
-
-
-def window_bytes(config: ExchangeConfig, flat: FlatParameters, comm: MPI.Intracomm, moments: Moments = NONE) -> int:
-    """Memory of windows that the exchange will ask for on this rank, in bytes. Collective."""
-    if config.exchange != "gossip":
-        return 0
-    nodes = [str(leader) for leader in node_leaders(comm)]
-    sources = topology_on_all_ranks(config.topology, comm, nodes).in_neighbours(comm.rank)
-    apart = [source for source in sources if nodes[source] != nodes[comm.rank]]
-    carried = {"inline": 0, "background": len(sources), "auto": len(apart), "device": len(apart)}[config.delivery]
-    carried *= may_call_from_threads()
-    nbytes = flat.size * _native.WIRE_ITEMSIZE[config.wire] + moments.nbytes
-    return gossip_bytes(nbytes, len(sources) - carried, carried)

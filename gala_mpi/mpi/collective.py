@@ -73,6 +73,11 @@ def on_first_rank(comm: Intracomm, make: Callable[[], T]) -> T:
     return result
 
 
+def first_failure(comm: Intracomm, failure: str) -> str:
+    """Return the `failure` of the lowest rank that has one, or an empty string. Collective."""
+    return next(filter(None, comm.allgather(failure)), "")
+
+
 def _in_one(said: dict[int, str]) -> str:
     """What ranks say, each text once, with whose it is if they differ."""
     whose: dict[str, list[int]] = {}

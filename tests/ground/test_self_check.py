@@ -8,7 +8,7 @@ from harness.builds import INSTRUCTION_SETS, load
 from harness.kernel_cases import digests
 
 from gala_mpi import _learning, _native
-from gala_mpi.diagnostics.doctor.kernels import kernels
+from gala_mpi.diagnostics.doctor import node_checks
 from gala_mpi.errors import UsageError
 from gala_mpi.self_check import check_kernels
 
@@ -50,9 +50,9 @@ def test_one_slightly_wrong_value_is_found(name, output, monkeypatch):
         arguments[output].flat[-1] += 1e-4
         return result
 
-    assert kernels((0,)).status == "OK"
+    assert node_checks.check_kernels((0,)).status == "OK"
     monkeypatch.setattr(extension, name, wrong)
-    finding = kernels((0,))
+    finding = node_checks.check_kernels((0,))
     assert finding.status == "FAIL" and len(finding.values["wrong"]) == 1
     assert _native.COMPILER in finding.message and _native.INSTRUCTION_SET in finding.message
 

@@ -1,4 +1,15 @@
-"""Times an exchange, its parts, and what is compared with them, in turn on the same buffers (names: `costs`).
+"""Times an exchange, its parts, and what is compared with them, in turn on the same buffers.
+
+    memcpy      of a message, into shared memory of the kind that a window is made of
+    average     the yardstick of `mix`: two reads and one write for each parameter, no checks
+    pack        parameters into a narrow wire type
+    post        one message to the first out-neighbour, its check that it is finite and its packing included
+    take        one message from the first in-neighbour: two atomics, no byte of the payload
+    mix         of that one message
+    exchange    a whole `Gossip.step` that mixes: what the learner's thread pays for one update
+    delivery    from `post` until the message has arrived, where a progress thread carries it
+    Allreduce   MPI's, blocking, in place, on the parameters
+    gloo        torch.distributed's all-reduce, on the parameters
 
 Two modes. `one`: one rank is at work, and the others sleep, but for a look into MPI every 0.5 ms: without it no
 message would move over a network that needs its target's help. `all`: every rank does the same at the same time, from
@@ -21,32 +32,14 @@ import resource
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from mpi4py import MPI
-from torch import nn
+from torch import distributed, nn
 
 from gala_mpi import _native
-from gala_mpi.diagnostics.bench.costs import (
-    ALL,
-    ALLREDUCE,
-    AVERAGE,
-    DELIVERY,
-    EXCHANGE,
-    GLOO,
-    MEMCPY,
-    MIX,
-    ONE,
-    PACK,
-    POST,
-    TAKE,
-    Costs,
-    Timing,
-    over_ranks,
-)
-from gala_mpi.diagnostics.bench.gloo import Gloo
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.transport.mailbox import Message, lay_out
@@ -61,15 +54,25 @@ REST_S = 0.0005
 LEAST_ROUNDS = 3
 
 
+class Timing(NamedTuple):
+    """One round of one case on one rank."""
+
+    wall_s: float
+    cpu_s: float
+    """The processor time until all that the call began was done."""
+    preemptions: int
+    """How often the calling thread had to leave its core to another process."""
+
+
 @dataclass(frozen=True)
-class Case:
+class TimedCall:
     """What is timed: `call`, after `warm`. `filled`: every mailbox holds a message before."""
 
     name: str
     warm: Callable[[], object]
     call: Callable[[], object]
     filled: bool = False
-    modes: tuple[str, ...] = (ONE, ALL)
+    modes: tuple[str, ...] = ("one", "all")
 
 
 class Measurement:
@@ -83,10 +86,12 @@ class Measurement:
         wire: str,
         topology: Topology,
         delivery: str,
-        gloo: Gloo | None,
+        with_gloo: bool,
         watch: Watch,
     ) -> None:
-        self._comm, self._wire, self._gloo, self._watch = comm, wire, gloo, watch
+        self._comm = comm
+        self._wire = wire
+        self._watch = watch
         self._start = np.random.default_rng(np.random.SeedSequence([0, comm.rank])).random(parameters, np.float32)
         self._flat = FlatParameters(nn.ParameterList([nn.Parameter(torch.zeros(parameters))]))
         self._progress_thread = ProgressThread(comm, delivery)
@@ -105,13 +110,13 @@ class Measurement:
         self._worker = background[0] if background else 0
         carried = [target for target, way in self._gossip.ways.items() if way == "background"]
         self._targets, self._carries = carried or list(self._gossip.outboxes), bool(carried)
-        self._cases = self._make_cases(bool(background))
+        self._cases = self._make_cases(background=bool(background), with_gloo=with_gloo)
         self._steps = 0
         self._restore()
         if wire != "float32":
             self._pack()
 
-    def run(self, repeats: int, seconds: float) -> Costs | None:
+    def run(self, repeats: int, seconds: float) -> dict[str, Any] | None:
         """Up to `repeats` rounds, fewer if they take over `seconds`, but three; None on ranks other than 0."""
         turns = [(case, mode) for case in self._cases for mode in case.modes]
         mine: dict[tuple[str, str], list[Timing]] = {(case.name, mode): [] for case, mode in turns}
@@ -138,22 +143,22 @@ class Measurement:
     def _ways(self) -> list[tuple[str, ...]]:
         return self._comm.allgather(tuple(self._gossip.ways.values()))
 
-    def _make_cases(self, background: bool) -> list[Case]:
+    def _make_cases(self, *, background: bool, with_gloo: bool) -> list[TimedCall]:
         copy, average = self._twice(self._copy), self._twice(self._average)
-        cases = [Case(MEMCPY, copy, self._copy), Case(AVERAGE, average, self._average)]
+        cases = [TimedCall("memcpy", copy, self._copy), TimedCall("average", average, self._average)]
         if self._wire != "float32":
-            cases.append(Case(PACK, self._twice(self._pack), self._pack))
+            cases.append(TimedCall("pack", self._twice(self._pack), self._pack))
         if self._comm.size == 1:
             return cases
-        cases.append(Case(POST, self._twice(self._post), self._post))
-        cases.append(Case(TAKE, self._restore, self._take, filled=True))
-        cases.append(Case(MIX, self._twice(self._mix, self._take), self._mix, filled=True))
-        cases.append(Case(EXCHANGE, self._restore, self._exchange, filled=True))
+        cases.append(TimedCall("post", self._twice(self._post), self._post))
+        cases.append(TimedCall("take", self._restore, self._take, filled=True))
+        cases.append(TimedCall("mix", self._twice(self._mix, self._take), self._mix, filled=True))
+        cases.append(TimedCall("exchange", self._restore, self._exchange, filled=True))
         if background:
-            cases.append(Case(DELIVERY, self._twice(self._post), self._deliver))
-        cases.append(Case(ALLREDUCE, self._restore, self._allreduce, modes=(ALL,)))
-        if self._gloo is not None:
-            cases.append(Case(GLOO, self._restore, self._gloo_all_reduce, modes=(ALL,)))
+            cases.append(TimedCall("delivery", self._twice(self._post), self._deliver))
+        cases.append(TimedCall("Allreduce", self._restore, self._allreduce, modes=("all",)))
+        if with_gloo:
+            cases.append(TimedCall("gloo", self._restore, self._gloo_all_reduce, modes=("all",)))
         return cases
 
     def _twice(self, call: Callable[[], object], before: Callable[[], object] | None = None) -> Callable[[], object]:
@@ -167,17 +172,17 @@ class Measurement:
 
         return warm
 
-    def _time(self, case: Case, mode: str) -> Timing | None:
+    def _time(self, case: TimedCall, mode: str) -> Timing | None:
         """One round of a case; None on a rank that is not timed. Collective."""
         if case.filled:
             self._gossip.post_and_mix(self._state, list(self._gossip.outboxes))
             self._drain()
         self._meet()
         timing = None
-        if mode == ALL or self._comm.rank == self._worker:
+        if mode == "all" or self._comm.rank == self._worker:
             case.warm()
             self._drain()
-            if mode == ALL:
+            if mode == "all":
                 self._comm.Barrier()
             preempted = _preemptions()
             cpu, begin = time.process_time(), time.perf_counter()
@@ -185,12 +190,12 @@ class Measurement:
             wall_s = time.perf_counter() - begin
             preempted = _preemptions() - preempted
             self._drain()
-            if mode == ALL:
+            if mode == "all":
                 # Until what comes from others has arrived too.
                 self._meet()
-            if case.name != DELIVERY or self._carries:
+            if case.name != "delivery" or self._carries:
                 timing = Timing(wall_s, time.process_time() - cpu, preempted)
-        if mode == ONE:
+        if mode == "one":
             self._meet()
         return timing
 
@@ -229,8 +234,7 @@ class Measurement:
         self._comm.Allreduce(MPI.IN_PLACE, self._state)
 
     def _gloo_all_reduce(self) -> None:
-        assert self._gloo is not None
-        self._gloo.all_reduce(self._flat.data)
+        distributed.all_reduce(self._flat.data)
 
     def _drain(self) -> None:
         self._rest_until(lambda: self._progress_thread.drain(0))
@@ -247,19 +251,39 @@ class Measurement:
                 raise TimeoutError(f"no answer while {self._watch.doing}")
             time.sleep(REST_S)
 
-    def _collect(self, mine: dict[tuple[str, str], list[Timing]]) -> Costs | None:
-        found = self._comm.gather((mine, self._steps * len(self._gossip.in_neighbours), self._gossip.counters))
+    def _collect(self, own: dict[tuple[str, str], list[Timing]]) -> dict[str, Any] | None:
+        expected = self._steps * len(self._gossip.in_neighbours)
+        answers = self._comm.gather((own, expected, self._gossip.counters.messages_mixed))
         ways = self._ways()
-        if found is None:
+        if answers is None:
             return None
-        expected = sum(messages for _, messages, _ in found)
-        return Costs(
-            len(self._state),
-            self._payload.nbytes,
-            tuple(ways),
-            sum(counters.messages_mixed for _, _, counters in found) / expected if expected else None,
-            {key: over_ranks([timings[key] for timings, _, _ in found if timings[key]]) for key in mine},
-        )
+        timings, expected_by_rank, mixed_by_rank = zip(*answers, strict=True)
+        costs: dict[str, dict[str, Any]] = {}
+        for name, mode in own:
+            costs.setdefault(name, {})[mode] = _summarise([rank[name, mode] for rank in timings if rank[name, mode]])
+        return {
+            "parameters": len(self._state),
+            "message_bytes": self._payload.nbytes,
+            "ways": ways,
+            "rounds": len(own["memcpy", "all"]),
+            # The share of the messages that the exchanges found and mixed: 1, or they were not whole exchanges.
+            "mixed": sum(mixed_by_rank) / sum(expected_by_rank) if any(expected_by_rank) else None,
+            "costs": costs,
+        }
+
+
+def _summarise(ranks: list[list[Timing]]) -> dict[str, Any]:
+    """Return the statistics over the rounds of one case. A round's cost is the mean over the ranks that were timed."""
+    wall_s, cpu_s, preemptions = np.mean(ranks, axis=0).T
+    first, median, third = np.percentile(wall_s, [25, 50, 75]).tolist()
+    return {
+        "median_s": median,
+        "quartile_1_s": first,
+        "quartile_3_s": third,
+        "cpu_s": float(np.median(cpu_s)),
+        "preempted": float(np.mean(preemptions > 0)),
+        "times_s": wall_s.tolist(),
+    }
 
 
 def _preemptions() -> int:

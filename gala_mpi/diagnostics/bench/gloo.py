@@ -7,8 +7,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch import distributed
+
+from gala_mpi.mpi.collective import first_failure
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -26,15 +27,11 @@ class Gloo:
         self._store: Any = None
         failure = self._try(lambda: self._meet(comm, one_node, start_s))
         # All ranks have the store, or none goes on: the ones with it would wait for the others.
-        self.failure = _first(comm.allgather(failure))
+        self.failure = first_failure(comm, failure)
         if not self.failure:
-            self.failure = _first(comm.allgather(self._try(lambda: self._join(comm, start_s, call_s))))
+            self.failure = first_failure(comm, self._try(lambda: self._join(comm, start_s, call_s)))
         if self.failure:
             self.free()
-
-    def all_reduce(self, data: torch.Tensor) -> None:
-        """Replace `data` by the sum over all ranks. Collective."""
-        distributed.all_reduce(data)
 
     def free(self) -> None:
         """Leave the process group, if there is one."""
@@ -80,7 +77,3 @@ def _store(host: str, port: int, size: int, master: bool, limit: timedelta) -> A
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     return TCPStore(host, port, size, master, limit, wait_for_workers=False)
-
-
-def _first(failures: list[str]) -> str:
-    return next((failure for failure in failures if failure), "")

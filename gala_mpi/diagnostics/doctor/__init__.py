@@ -1,4 +1,1 @@
-"""The command `gala-mpi doctor`.
-
-Imports `machine`, `gossip`, `mpi` and the ground; imported by `bench` and `cli`. Entry point: `command.run`.
-"""
+"""The command `gala-mpi doctor`. Its entry point is `command.run`."""

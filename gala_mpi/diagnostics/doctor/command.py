@@ -1,35 +1,38 @@
 """mpirun -n 32 gala-mpi doctor: what this MPI, these nodes and this file system will do to a run, and what to set.
 
-Exit codes: 0 nothing fails; 1 a FAIL, or no end within --deadline-s; 2 an option that cannot be used.
+Every rank reports what it sees, and rank 0 judges it. A rank that does not answer ends the examination with what is
+known by then. Exit codes: 0 nothing fails; 1 a FAIL, or no end within --deadline-s; 2 an option that cannot be used.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import json
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.diagnostics.doctor.examination import Examination
-from gala_mpi.diagnostics.doctor.peers import Peers, Watch
+from gala_mpi.diagnostics.doctor import exchange, gpu_checks, links, node_checks
+from gala_mpi.diagnostics.doctor.peers import Peers, Tag, Watch, check_deadline, is_stray
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology, with_edges
-from gala_mpi.gossip.topology.rules import Weights
-from gala_mpi.settings import arguments
-from gala_mpi.train.machine import libraries
-from gala_mpi.train.machine.findings import as_json, as_text, failed, merge
+from gala_mpi.mpi.room import place_of_windows, room
+from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, merge
+from gala_mpi.train.machine.libraries import check_windows
+from gala_mpi.train.machine.storage import shared_memory
+from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-DOCTOR_HELP = "Check MPI, nodes and file system, and say what to set: mpirun -n 4 gala-mpi doctor"
-# Beside those of the examination.
-VERDICT, EDGES = 7, 8
+HELP = "Check MPI, nodes and file system, and say what to set: mpirun -n 4 gala-mpi doctor"
 
 
 @dataclass(frozen=True)
@@ -57,95 +60,229 @@ class DoctorOptions:
             object.__setattr__(self, "probe_gpu_put", at_home("probe_gpu_put", self.probe_gpu_put))
         if self.parameters < 1:
             raise ConfigError("parameters", self.parameters, "a number of at least 1")
-        if not 0 < self.deadline_s < float("inf"):
-            raise ConfigError("deadline_s", self.deadline_s, "a number above 0")
+        check_deadline(self.deadline_s)
 
 
-def parse(args: list[str]) -> DoctorOptions:
-    """The options that `args` describe. Raises UsageError."""
-    return arguments.parse(DoctorOptions, "doctor", args)
+def start_watch(deadline_s: float) -> Watch:
+    """Start the command's deadline."""
+    return Watch("gala-mpi doctor", deadline_s)
 
 
-def help_text(args: list[str]) -> str:
-    """What `gala-mpi doctor --help` prints."""
-    return arguments.help_text(DoctorOptions, "doctor", DOCTOR_HELP)
-
-
-def start_watch(args: Sequence[str]) -> Watch:
-    """Start the deadline, before MPI starts: that may hang or crash too."""
-    return Watch("gala-mpi doctor", _deadline_s(args), libraries.launch(os.environ).rank or 0)
-
-
-def _deadline_s(args: Sequence[str]) -> float:
-    """The deadline that `args` ask for; the default if that is none, which is told when they are read."""
-    for index, arg in enumerate(args):
-        name, joined, value = arg.replace("_", "-").partition("=")
-        if name == "--deadline-s":
-            text = value if joined else "".join(args[index + 1 : index + 2])
-            with contextlib.suppress(ValueError):
-                # A thread cannot wait for longer than some centuries.
-                if 0 < float(text) < float("inf"):
-                    return min(float(text), 1e8)
-    return DoctorOptions.deadline_s
-
-
-def run(args: list[str], comm: Intracomm, watch: Watch) -> int:
-    """Examine the job and report on rank 0; returns the exit code, the same on all ranks. All ranks call it."""
+def run(options: DoctorOptions, comm: Intracomm, watch: Watch) -> int:
+    """Examine the job, report on rank 0, and return the exit code, which is the same on all ranks. Collective."""
     # First of all: a watch that has expired counts its grace from here, where MPI's start has left the ranks in step.
     watch.doing = "checking the options"
-    options = parse(args)
-    launched = libraries.launch(os.environ)
-    if comm.size == 1 and launched.size > 1 and launched.rank:
-        # A run of its own, though launched with others: the first of them speaks for all.
+    if is_stray(comm):
         return EXIT_ERROR
-    if options.probe_gpu_put is not None:
-        return _probe(options, options.probe_gpu_put, comm, watch)
     peers = Peers(comm, watch)
-    topology = _topology(options, peers)
-    examination = Examination(options.parameters, options.out, topology, peers)
-    findings = merge(examination.findings())
-    code: int = peers.broadcast(EXIT_ERROR if failed(findings) else EXIT_OK, VERDICT)
+    nodes: Sequence[str] = ()
+    responsive = True
+    if options.probe_gpu_put is not None:
+        # Not at the top: it needs torch.
+        from gala_mpi.diagnostics.doctor.gpu_put import probe
+
+        findings = [probe(comm, options.probe_gpu_put, 4 * options.parameters, watch)]
+        subject = " send from GPU memory"
+    else:
+        examination = Examination(options, peers)
+        findings = examination.run()
+        nodes = examination.nodes
+        responsive = examination.responsive
+        subject = f", topology {called(options.topology, examination.topology)}"
+    code: int = peers.broadcast(EXIT_ERROR if failed(findings) else EXIT_OK, Tag.EXIT_CODE)
     if comm.rank == 0:
-        name = called(options.topology, topology(examination.nodes or None))
-        title = f"gala-mpi doctor: {comm.size} rank(s), topology {name}"
-        output.say(as_json(findings, examination.nodes) if options.json else as_text(findings, title))
-    if not examination.healthy:
+        title = f"gala-mpi doctor: {comm.size} rank(s){subject}"
+        output.say(as_json(findings, nodes) if options.json else as_text(findings, title))
+    if not responsive:
         _end_all(comm, watch)
     watch.doing = "ending MPI"
     return code
 
 
-def _probe(options: DoctorOptions, record: Path, comm: Intracomm, watch: Watch) -> int:
-    """Try MPI with GPU memory, and report as `run` does."""
-    # Not at the top: it needs torch.
-    from gala_mpi.diagnostics.doctor.gpu_put import probe
+class Examination:
+    """One examination of a job. Making it is collective, and raises UsageError on all ranks for a bad topology.
 
-    findings = [probe(comm, record, 4 * options.parameters, watch)]
-    if comm.rank == 0:
-        title = f"gala-mpi doctor: {comm.size} rank(s) send from GPU memory"
-        output.say(as_json(findings, ()) if options.json else as_text(findings, title))
-    watch.doing = "ending MPI"
-    return EXIT_ERROR if failed(findings) else EXIT_OK
+    Attributes:
+        nodes: The node of each rank, once it is known.
+        topology: The graph whose links are measured.
+        responsive: Whether all ranks and links have answered so far.
+    """
 
+    def __init__(self, options: DoctorOptions, peers: Peers) -> None:
+        self._options = options
+        self._peers = peers
+        self._watch = peers.watch
+        self._rank = peers.comm.rank
+        self._findings: list[Finding] = []
+        self._edges: list[links.Edge] = []
+        self.nodes: tuple[str, ...] = ()
+        self.responsive = True
+        self.topology = self._read_topology()
+        self._info = node_checks.describe_rank()
+        self._has_threads = self._info.thread_level == "multiple"
 
-def _topology(options: DoctorOptions, peers: Peers) -> Callable[[Sequence[str] | None], Topology]:
-    """The topology, given the node of each rank. Raises UsageError, on all ranks, for a bad one. All ranks call it."""
-    name, size = options.topology, peers.comm.size
-    peers.watch.doing = f"reading --topology {name}"
-    edges: list[Weights] = []
-    refusal = ""
-    # The others may not see a file of the user's.
-    if peers.comm.rank == 0 or name in TOPOLOGIES:
-        try:
-            graph = make_topology(name, size)
-            edges = [] if name in TOPOLOGIES else [graph.rule.sources(rank, 0) for rank in range(size)]
-        except UsageError as error:
-            refusal = str(error)
-    if name not in TOPOLOGIES:
-        edges, refusal = peers.broadcast((edges, refusal), EDGES)
-    if refusal:
-        raise UsageError(refusal)
-    return lambda nodes: make_topology(name, size, nodes) if name in TOPOLOGIES else with_edges(name, edges)
+    def run(self) -> list[Finding]:
+        """Make all checks. Return all findings on rank 0, and a part of them elsewhere. Collective."""
+        self._check_ranks()
+        if not self.nodes:
+            # Without knowing who is where, the rest has no ground.
+            self.responsive = False
+            return merge(self._findings)
+        if self._options.topology in TOPOLOGIES:
+            self.topology = make_topology(self._options.topology, len(self.nodes), self.nodes)
+        ranks = range(len(self.nodes))
+        self._edges = [(origin, target) for origin in ranks for target in self.topology.out_neighbours(origin)]
+        self._check_nodes()
+        self._compare_clocks()
+        self._measure_links()
+        self._try_exchange()
+        self._try_gpus()
+        return merge(self._findings)
+
+    def _read_topology(self) -> Topology:
+        name = self._options.topology
+        size = self._peers.comm.size
+        self._watch.doing = f"reading --topology {name}"
+        if name in TOPOLOGIES:
+            return make_topology(name, size)
+        # The others may not see a file of the user's.
+        edges = []
+        error_text = ""
+        if self._rank == 0:
+            try:
+                rule = make_topology(name, size).rule
+                edges = [rule.sources(rank, 0) for rank in range(size)]
+            except UsageError as error:
+                error_text = str(error)
+        edges, error_text = self._peers.broadcast((edges, error_text), Tag.EDGES)
+        if error_text:
+            raise UsageError(error_text)
+        return with_edges(name, edges)
+
+    def _report_silent_ranks(self, doing: str) -> None:
+        if self._peers.silent:
+            fix = "check on their nodes that they are running (ps: state T is stopped, D waits for a file system), "
+            fix += "and dmesg"
+            ranks = tuple(sorted(self._peers.silent))
+            self._findings.append(Finding("ranks.silent", FAIL, f"no answer while {doing}", fix, {}, ranks))
+
+    def _check_ranks(self) -> None:
+        self._watch.doing = "gathering the placement of all ranks"
+        answers = self._peers.gather(self._info, Tag.RANK_INFO, self._watch.wait_limit_s())
+        ranks = [info for info in answers if info is not None]
+        if self._rank == 0:
+            self._findings += node_checks.check_ranks(ranks)
+        self._report_silent_ranks(self._watch.doing)
+        nodes = () if self._peers.silent else tuple(info.placement.node for info in ranks)
+        self.nodes = self._peers.broadcast(nodes, Tag.NODES)
+
+    def _check_nodes(self) -> None:
+        """Let the first rank of every node check it for all of its ranks."""
+        ranks = tuple(rank for rank, node in enumerate(self.nodes) if node == self.nodes[self._rank])
+        with contextlib.ExitStack() as stack:
+            # A folder for the other nodes to look for. If none can be made, the check of HDF5 says why.
+            probe = ""
+            if self._rank == 0:
+                with contextlib.suppress(OSError):
+                    probe = str(stack.enter_context(node_checks.probe_folder(self._options.out)).resolve())
+            probe = self._peers.broadcast(probe, Tag.PROBE)
+            findings = self._check_own_node(ranks, probe) if self._rank == ranks[0] else []
+            self._watch.doing = "waiting for the checks of each node"
+            for answer in self._peers.gather(findings, Tag.NODE_FINDINGS, self._watch.left_s() / 2):
+                self._findings += answer or []
+
+    def _check_own_node(self, ranks: tuple[int, ...], probe: str) -> list[Finding]:
+        node = self.nodes[self._rank]
+        out = self._options.out
+        self._watch.doing = f"looking at /dev/shm and the GPUs of {node}"
+        place = place_of_windows(self._info.library, os.environ)
+        free = room(place)
+        findings = [
+            shared_memory(free, self._window_bytes(ranks), ranks, self._info.library, place),
+            *node_checks.check_leftovers(free, ranks, place),
+            *gpu_checks.check_gpus(ranks),
+            node_checks.check_kernels(ranks),
+        ]
+        self._watch.doing = f"writing to {out} on {node}"
+        findings += [node_checks.check_output_room(out, ranks), node_checks.check_hdf5(out, ranks)]
+        if probe and self._rank:
+            findings.append(node_checks.check_shared_output(probe, out, ranks))
+        return findings
+
+    def _window_bytes(self, ranks: Sequence[int]) -> int:
+        """Return the memory that gossip of float32 parameters needs for the windows of `ranks`."""
+        from gala_mpi.gossip.transport.mailboxes import gossip_bytes
+
+        # Without threads in MPI, all messages go inline.
+        sources = Counter(
+            (target, self._has_threads and self.nodes[origin] != self.nodes[target]) for origin, target in self._edges
+        )
+        nbytes = 4 * self._options.parameters
+        return sum(gossip_bytes(nbytes, sources[rank, False], sources[rank, True]) for rank in ranks)
+
+    def _compare_clocks(self) -> None:
+        others = {node: rank for node in dict.fromkeys(self.nodes) if (rank := self.nodes.index(node))}
+        if self._rank in others.values():
+            links.answer_clock(self._peers)
+        if self._rank:
+            return
+        offsets = {}
+        for node, other in others.items():
+            self._watch.doing = f"comparing the clock of {node}"
+            if other not in self._peers.silent:
+                offsets[node] = links.clock_offset(self._peers, other)
+                if offsets[node] is None:
+                    self._peers.silent.add(other)
+        self._findings += links.judge_clocks(offsets)
+
+    def _measure_links(self) -> None:
+        peers = self._peers
+        reason = "some ranks do not answer" if peers.silent else links.no_room(self._findings, self._edges, self.nodes)
+        rounds = [] if reason else links.plan_rounds(self._edges, self.nodes)
+        affordable = max(int(self._watch.left_s() / 2 / links.ROUND_S), 1)
+        rounds, all_present = peers.broadcast((rounds[:affordable], not peers.silent), Tag.ROUNDS)
+        own = links.Measured([], complete=False, windows=None)
+        if all_present:
+            own = links.measure(peers, rounds, self._has_threads)
+        self._watch.doing = "collecting what was measured"
+        answers = [answer for answer in peers.gather(own, Tag.LINKS, self._watch.left_s() / 2) if answer is not None]
+        self.responsive = not peers.silent and all(answer.complete for answer in answers or [own])
+        if self._rank:
+            return
+        if own.windows is not None:
+            self._findings.append(check_windows(own.windows, self._info.library))
+        if own.windows:
+            reason = "windows cannot be used here"
+        elif not self.responsive:
+            reason = reason or "another link or rank did not answer"
+        measured = [link for answer in answers for link in answer.links]
+        self._findings += links.judge_links(measured, self.nodes, self._has_threads, self._info.library, os.environ)
+        self._findings += links.report_unmeasured(
+            sorted(set(self._edges) - {(link.origin, link.target) for link in measured}),
+            reason or "all would take longer than --deadline-s allows",
+            "resolve the failures above first" if reason else "a larger --deadline-s",
+        )
+        self._report_silent_ranks("the checks ran")
+
+    def _try_exchange(self) -> None:
+        """Check that gossip delivers on every edge, unless windows or links have failed already."""
+        usable = any(finding.check == "mpi.window" and finding.status == OK for finding in self._findings)
+        if self._peers.broadcast(usable and self.responsive and bool(self._edges), Tag.TRY_EXCHANGE):
+            findings, self.responsive = exchange.try_exchange(self._peers, self.topology)
+            self._findings += findings
+            self._report_silent_ranks(self._watch.doing)
+
+    def _try_gpus(self) -> None:
+        """Find out how messages go between GPUs, if some node has any."""
+        usable = any(finding.check == "gpu.devices" and finding.values["usable"] for finding in self._findings)
+        if not self._peers.broadcast(usable and self.responsive, Tag.TRY_GPUS):
+            return
+        self._watch.doing = "copying from GPU to GPU"
+        local_rank = self.nodes[: self._rank].count(self.nodes[self._rank])
+        own = gpu_checks.try_gpu_links(self._peers.comm, self.topology, local_rank)
+        answers = self._peers.gather(own, Tag.GPU_LINKS, self._watch.left_s() / 2)
+        self._findings += gpu_checks.check_gpu_sharing([answer[0] if answer else "" for answer in answers])
+        self._findings += gpu_checks.judge_gpu_links({rank: answer[1] for rank, answer in enumerate(answers) if answer})
 
 
 def _end_all(comm: Intracomm, watch: Watch) -> None:
@@ -155,3 +292,34 @@ def _end_all(comm: Intracomm, watch: Watch) -> None:
         time.sleep(0.5)
         comm.Abort(EXIT_ERROR)
     time.sleep(watch.left_s())
+
+
+def failed(findings: Iterable[Finding]) -> bool:
+    """Whether there is a FAIL."""
+    return any(finding.status == FAIL for finding in findings)
+
+
+def as_json(findings: Iterable[Finding], nodes: Sequence[str]) -> str:
+    """One JSON list of {check, status, ranks, nodes, message, fix, values}; `nodes[r]` is the node of rank r."""
+    entries = []
+    for finding in findings:
+        where = sorted({nodes[rank] for rank in finding.ranks if rank < len(nodes)})
+        entries.append({**dataclasses.asdict(finding), "ranks": list(finding.ranks), "nodes": where})
+    return json.dumps(entries, indent=2)
+
+
+def as_text(findings: Sequence[Finding], title: str) -> str:
+    """The findings by group, one line each, under `title`, and their number by status."""
+    lines = [title]
+    for group in dict.fromkeys(finding.check.partition(".")[0] for finding in findings):
+        lines.append(group)
+        lines += [_line(finding) for finding in findings if finding.check.partition(".")[0] == group]
+    counts = {status: sum(finding.status == status for finding in findings) for status in (OK, WARN, FAIL)}
+    lines.append(", ".join(f"{count} {status}" for status, count in counts.items()))
+    return "\n".join(lines)
+
+
+def _line(finding: Finding) -> str:
+    where = f"{spans(finding.ranks)}: " if finding.ranks else ""
+    fix = f"; fix: {finding.fix}" if finding.fix else ""
+    return f"  {finding.status:<4}  {where}{finding.message}{fix}"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.diagnostics.doctor.peers import Peers
+from gala_mpi.diagnostics.doctor.peers import Peers, Tag
 from gala_mpi.files import first_line
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.mpi.library import ANOTHER_TRANSPORT
@@ -28,12 +28,10 @@ STEP_S = 0.005
 # Between nodes, for so long before messages count: an exchange may stall after its first few.
 WARM_UP_S = 1.0
 STUCK_AFTER_S = 2.0
-# Tags, beside those of the examination and the command.
-REPORT, VALID = 11, 12
 
 
 @dataclass(frozen=True)
-class Report:
+class ExchangeReport:
     """What one rank saw: the messages mixed from each in-neighbour, and what went wrong."""
 
     mixed: Mapping[int, int] = field(default_factory=dict)
@@ -55,7 +53,7 @@ def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
     try:
         report = _run(gossip, peers)
     except RuntimeError as error:
-        report = Report(error=first_line(error.__cause__ or error))
+        report = ExchangeReport(error=first_line(error.__cause__ or error))
     found, valid = _collect(peers, report)
     if not valid:
         return found, False
@@ -67,7 +65,7 @@ def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
     return _collect(peers, report)
 
 
-def _run(gossip: Gossip, peers: Peers) -> Report:
+def _run(gossip: Gossip, peers: Peers) -> ExchangeReport:
     """Take steps until every rank has its messages, or has given up."""
     mixed = {neighbour.rank: 0 for neighbour in gossip.in_neighbours}
     wait_limit_s = peers.watch.wait_limit_s()
@@ -88,18 +86,20 @@ def _run(gossip: Gossip, peers: Peers) -> Report:
     served = wait_until(step, wait_limit_s)
     met = peers.comm.Ibarrier()
     wait_until(step_for_others, wait_limit_s * (1.25 if served else 0.25))
-    return Report(mixed, gossip.stuck_s > min(STUCK_AFTER_S, wait_limit_s / 2))
+    return ExchangeReport(mixed, gossip.stuck_s > min(STUCK_AFTER_S, wait_limit_s / 2))
 
 
-def _collect(peers: Peers, mine: Report) -> tuple[list[Finding], bool]:
+def _collect(peers: Peers, mine: ExchangeReport) -> tuple[list[Finding], bool]:
     """Rank 0's findings on the reports of all, and whether all are good."""
-    reports = peers.gather(mine, REPORT, peers.watch.left_s() / 2)
+    reports = peers.gather(mine, Tag.EXCHANGE_REPORT, peers.watch.left_s() / 2)
     found = judge({rank: report for rank, report in enumerate(reports) if report is not None})
-    valid: bool = peers.broadcast(not peers.silent and all(finding.status == OK for finding in found), VALID)
+    valid: bool = peers.broadcast(
+        not peers.silent and all(finding.status == OK for finding in found), Tag.EXCHANGE_VALID
+    )
     return [finding for finding in found if valid or finding.status != OK], valid
 
 
-def judge(reports: Mapping[int, Report]) -> list[Finding]:
+def judge(reports: Mapping[int, ExchangeReport]) -> list[Finding]:
     """Findings from the report of each rank. A rank that is stuck or has failed accounts for its edges."""
     found = []
     for rank, report in reports.items():

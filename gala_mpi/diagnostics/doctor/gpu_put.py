@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from gala_mpi.diagnostics.doctor.gpu_checks import gpu_or_lack
 from gala_mpi.errors import ConfigError, check_writable, reaching
 from gala_mpi.files import first_line, write_new_file
 from gala_mpi.gossip.cuda.device_put import DevicePuts
@@ -25,10 +26,9 @@ from gala_mpi.gossip.cuda.put_probe import VARIABLE, circumstances
 from gala_mpi.gossip.membership.news import Standbys
 from gala_mpi.gossip.transport.mailboxes import Mailboxes
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
-from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.mpi.collective import first_failure, on_first_rank
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Bytes
-from gala_mpi.train.machine import devices
 from gala_mpi.train.machine.findings import FAIL, OK, Finding
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def probe(comm: Intracomm, record: Path, nbytes: int, watch: Watch) -> Finding:
 
     Raises UsageError, on all ranks, if the record is there already or cannot be written.
     """
-    on_all_ranks(comm, lambda: _check(record) if comm.rank == 0 else None)
+    on_first_rank(comm, lambda: _check(record))
     # A crash is one of the answers.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     watch.doing = "sending from GPU memory to other nodes"
@@ -75,7 +75,7 @@ def probe(comm: Intracomm, record: Path, nbytes: int, watch: Watch) -> Finding:
         fix = "none is needed: messages to other nodes go through page-locked host memory"
         return Finding("gpu.put", FAIL, f"MPI was not seen to send from GPU memory: {failure}", fix)
     text = json.dumps(circumstances(comm), indent=1) + "\n"
-    on_all_ranks(comm, lambda: _write(record, text) if comm.rank == 0 else None)
+    on_first_rank(comm, lambda: _write(record, text))
     return Finding("gpu.put", OK, f"MPI sends from GPU memory; --delivery device does so with {VARIABLE}={record}")
 
 
@@ -90,16 +90,11 @@ def _write(record: Path, text: str) -> None:
         write_new_file(record, text.encode())
 
 
-def _first(comm: Intracomm, failure: str) -> str:
-    """That of the lowest rank that has one. Collective."""
-    return next(filter(None, comm.allgather(failure)), "")
-
-
 def _failure(comm: Intracomm, largest_bytes: int, watch: Watch) -> str:
     """What went wrong on some rank; empty if nothing did. Collective."""
     progress_thread = ProgressThread(comm)
-    device, lacks = devices.gpu_or_lack(progress_thread.node_rank(comm.rank))
-    failure = _first(comm, f"rank {comm.rank} {lacks}" if device is None else "")
+    device, lacks = gpu_or_lack(progress_thread.node_rank(comm.rank))
+    failure = first_failure(comm, f"rank {comm.rank} {lacks}" if device is None else "")
     if not progress_thread.needed:
         failure = "the probe needs two nodes or more, and MPI_THREAD_MULTIPLE"
     parts: list[ProgressThread | Mailboxes | DevicePuts] = [progress_thread]
@@ -111,7 +106,7 @@ def _failure(comm: Intracomm, largest_bytes: int, watch: Watch) -> str:
         for number, nbytes in enumerate(sizes * MESSAGES):
             within_s = watch.left_s() / 4
             failure = _send(device, ways[nbytes], _payload(comm.rank, number, nbytes), within_s)
-            if failure := _first(comm, failure or _receive(mailboxes, number, nbytes, within_s)):
+            if failure := first_failure(comm, failure or _receive(mailboxes, number, nbytes, within_s)):
                 break
     for part in parts:
         part.free()

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from gala_mpi.diagnostics.doctor.peers import Peers
+from gala_mpi.diagnostics.doctor.peers import Peers, Tag
+from gala_mpi.mpi.library import family
 from gala_mpi.mpi.threads import join_fully
-from gala_mpi.train.machine.findings import Finding
+from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
 from gala_mpi.units import in_units
 
 if TYPE_CHECKING:
@@ -39,7 +40,16 @@ SETTLE_S = 0.1
 # A round takes about that long on a fast path.
 ROUND_S = 0.8
 PINGS = 20
-ORDER, CLOCK = 101, 102
+# A rank makes an update in about this time; messages that take longer come in less often than they are made.
+SLOW_PUT_S = 0.1
+CLOCKS_WITHIN_S = 0.05
+NETWORK = {
+    "openmpi": "export OMPI_MCA_btl_tcp_if_include=IFACE (or UCX_NET_DEVICES=IFACE with OMPI_MCA_pml=ucx)",
+    "mpich": "export UCX_NET_DEVICES=IFACE (or MPIR_CVAR_CH4_NETMOD=ofi and FI_TCP_IFACE=IFACE)",
+    "intel": "export FI_PROVIDER=mlx (psm3, tcp) and FI_TCP_IFACE=IFACE",
+    "cray": "export FI_PROVIDER=cxi",
+    "mvapich": "export MV2_IBA_HCA=IFACE",
+}
 
 Edge = tuple[int, int]
 
@@ -71,26 +81,20 @@ class Link:
         return self.silent_s > self.silence_s / 2
 
 
-def rounds_of(edges: Iterable[Edge], nodes: Sequence[str]) -> list[list[Edge]]:
+def plan_rounds(edges: Iterable[Edge], nodes: Sequence[str]) -> list[list[Edge]]:
     """The edges in rounds, each of which has at most one edge at any node."""
-    rounds: list[tuple[list[Edge], set[str]]] = []
-    first_free: dict[str, int] = {}
-    for edge in edges:
-        ends = {nodes[edge[0]], nodes[edge[1]]}
-        # No round before this one is free at either end.
-        index = max(first_free.get(node, 0) for node in ends)
-        while index < len(rounds) and rounds[index][1] & ends:
-            index += 1
-        if index == len(rounds):
-            rounds.append(([], set()))
-        rounds[index][0].append(edge)
-        rounds[index][1].update(ends)
-        for node in ends:
-            at = first_free.get(node, 0)
-            while at < len(rounds) and node in rounds[at][1]:
-                at += 1
-            first_free[node] = at
-    return [edges for edges, _ in rounds]
+    rounds: list[list[Edge]] = []
+    # For each node, the rounds in which it is busy, as the bits of a number.
+    busy = dict.fromkeys(nodes, 0)
+    for origin, target in edges:
+        occupied = busy[nodes[origin]] | busy[nodes[target]]
+        lowest_free = ~occupied & (occupied + 1)
+        busy[nodes[origin]] |= lowest_free
+        busy[nodes[target]] |= lowest_free
+        if lowest_free.bit_length() > len(rounds):
+            rounds.append([])
+        rounds[lowest_free.bit_length() - 1].append((origin, target))
+    return rounds
 
 
 @dataclass(frozen=True)
@@ -182,7 +186,7 @@ class _Windows:
 def _serve(peers: Peers, origin: int, wait_limit_s: float) -> None:
     """Be the target: stay inside MPI, except for the seconds that the origin asks for."""
     while True:
-        came, silence_s = peers.receive(origin, ORDER, wait_limit_s, spin=True)
+        came, silence_s = peers.receive(origin, Tag.SILENCE, wait_limit_s, spin=True)
         if not came or silence_s is None:
             return
         time.sleep(silence_s)
@@ -234,10 +238,10 @@ def _timings(peers: Peers, windows: _Windows, target: int) -> Link:
     put_s = min(_repeat(put, REPEATS))
     atomic_s = median(_repeat(atomic, ATOMICS))
     silence_s = min(max(SILENCE_S, 4 * put_s), LONGEST_SILENCE_S)
-    peers.send(silence_s + SETTLE_S, target, ORDER)
+    peers.send(silence_s + SETTLE_S, target, Tag.SILENCE)
     time.sleep(SETTLE_S)
     silent_s = put()
-    peers.send(None, target, ORDER)
+    peers.send(None, target, Tag.SILENCE)
     return Link(origin, target, windows.shared(origin, target), put_s, atomic_s, silent_s, silence_s)
 
 
@@ -258,25 +262,129 @@ def clock_offset(peers: Peers, other: int) -> tuple[float, float] | None:
     trips = []
     for _ in range(PINGS):
         begin = time.time()
-        peers.send(True, other, CLOCK)
-        came, remote = peers.receive(other, CLOCK, peers.watch.wait_limit_s(), spin=True)
+        peers.send(True, other, Tag.CLOCK)
+        came, remote = peers.receive(other, Tag.CLOCK, peers.watch.wait_limit_s(), spin=True)
         if not came:
             return None
         trips.append((begin, remote, time.time()))
-    peers.send(False, other, CLOCK)
-    return offset_of(trips)
+    peers.send(False, other, Tag.CLOCK)
+    return estimate_offset(trips)
 
 
 def answer_clock(peers: Peers) -> None:
     """Tell rank 0 the time, until it has asked often enough."""
     while True:
-        came, continues = peers.receive(0, CLOCK, peers.watch.left_s(), spin=False)
+        came, continues = peers.receive(0, Tag.CLOCK, peers.watch.left_s(), spin=False)
         if not came or not continues:
             return
-        peers.send(time.time(), 0, CLOCK)
+        peers.send(time.time(), 0, Tag.CLOCK)
 
 
-def offset_of(trips: Sequence[tuple[float, float, float]]) -> tuple[float, float]:
+def estimate_offset(trips: Sequence[tuple[float, float, float]]) -> tuple[float, float]:
     """Offset and error bound from (sent, the other's time, received), by the shortest trip."""
     begin, remote, end = min(trips, key=lambda trip: trip[2] - trip[0])
     return remote - (begin + end) / 2, (end - begin) / 2
+
+
+def judge_links(
+    measured: Sequence[Link], nodes: Sequence[str], threads: bool, library: str, environ: Mapping[str, str]
+) -> list[Finding]:
+    """One finding for all links of the same path, behaviour and status. `nodes[r]` is the node of rank r."""
+    groups: dict[tuple[Any, ...], list[Link]] = {}
+    for link in measured:
+        same = nodes[link.origin] == nodes[link.target]
+        key = (same, link.shared, link.failure, link.needs_progress, link.put_s > SLOW_PUT_S)
+        groups.setdefault(key, []).append(link)
+    findings = []
+    for (same, _, failure, needs, slow), group in groups.items():
+        status, fix = _judge(same, failure, needs, slow, threads, library, environ)
+        findings.append(_finding(group, same, status, fix))
+    return findings
+
+
+def _judge(
+    same: bool, failure: str, needs: bool, slow: bool, threads: bool, library: str, environ: Mapping[str, str]
+) -> tuple[str, str]:
+    """Status and fix of a group of links."""
+    network = NETWORK.get(family(library), "name the network interface that joins the nodes to the MPI library")
+    if failure:
+        local = "check with ps that the target is running, and is not stopped"
+        return FAIL, local if same else f"{local}; name the interface that joins the nodes: {network}"
+    if needs and same and environ.get("MPIR_CVAR_NOLOCAL"):
+        return WARN, "unset MPIR_CVAR_NOLOCAL"
+    if needs and not threads:
+        return WARN, "an MPI that grants MPI_THREAD_MULTIPLE (see mpi.threads)"
+    if slow:
+        return WARN, "--wire bfloat16 halves a message" + ("" if same else f"; a faster network: {network}")
+    return OK, ""
+
+
+def _finding(group: Sequence[Link], same: bool, status: str, fix: str) -> Finding:
+    path = "the same node" if same else "another node"
+    first = group[0]
+    ranks = tuple(sorted({link.origin for link in group}))
+    if first.failure:
+        named = ", ".join(f"{link.origin} -> {link.target}" for link in group[:8])
+        message = f"links {named} on {path}: {first.failure}"
+        return Finding("links.put", status, message, fix, _values(group, same), ranks)
+    speed = _span([link.put_mb_per_s for link in group])
+    atomic = _span([link.atomic_s * 1e6 for link in group])
+    size = f"{PAYLOAD_BYTES / 1e6:.1f} MB at {speed} MB/s"
+    way = "done while the target computes (needs no progress thread)"
+    if first.needs_progress:
+        thread = "" if status == WARN else ": --delivery auto runs one"
+        way = f"done only when the target enters MPI (needs a progress thread there{thread})"
+    how = f"Put of {size}, {way}; Fetch_and_op {atomic} us"
+    if first.shared:
+        how = f"stores of {size} into shared memory; an atomic operation takes {atomic} us"
+    message = f"{len(group)} link(s) to {path}: {how}"
+    return Finding("links.put", status, message, fix, _values(group, same), ranks)
+
+
+def _span(numbers: Sequence[float]) -> str:
+    low, high = f"{min(numbers):,.3g}", f"{max(numbers):,.3g}"
+    low, high = (f"{float(text.replace(',', '')):,g}" for text in (low, high))
+    return low if low == high else f"{low} to {high}"
+
+
+def _values(group: Sequence[Link], same: bool) -> dict[str, Any]:
+    found = []
+    for link in group:
+        entry: dict[str, Any] = {"origin": link.origin, "target": link.target, "same_node": same}
+        entry["shared_memory"] = link.shared
+        if not link.failure:
+            entry["put_mb_per_s"] = round(link.put_mb_per_s, 1)
+            entry["fetch_and_op_us"] = round(link.atomic_s * 1e6, 2)
+            entry["silent_put_s"], entry["silence_s"] = round(link.silent_s, 4), link.silence_s
+            entry["needs_progress"] = link.needs_progress
+        found.append(entry)
+    return {"links": found}
+
+
+def report_unmeasured(edges: Sequence[Edge], reason: str, fix: str) -> list[Finding]:
+    """Links of which nothing is known."""
+    if not edges:
+        return []
+    ranks = tuple(sorted({origin for origin, _ in edges}))
+    message = f"{len(edges)} link(s) not measured: {reason}"
+    return [Finding("links.unmeasured", WARN, message, fix, {"links": len(edges)}, ranks)]
+
+
+def judge_clocks(offsets: Mapping[str, tuple[float, float] | None]) -> list[Finding]:
+    """Whether the clocks of the nodes agree with rank 0's; by node the offset and its error bound in seconds."""
+    if not offsets:
+        return [Finding("clocks.offset", OK, "one node, one clock")]
+    findings, apart = [], {node: found for node, found in offsets.items() if found is not None}
+    within = {node: found for node, found in apart.items() if abs(found[0]) - found[1] <= CLOCKS_WITHIN_S}
+    fix = "start the time service there (systemctl start chronyd), or ignore message ages between these nodes"
+    for node, (offset_s, error_s) in apart.items():
+        if node not in within:
+            message = f"the clock of {node} is {offset_s * 1e3:+,.0f} ms from rank 0's: message ages are off by as much"
+            values = {"node": node, "offset_s": round(offset_s, 6), "error_s": round(error_s, 6)}
+            findings.append(Finding("clocks.offset", WARN, message, fix, values))
+    if within:
+        worst = max(abs(offset_s) for offset_s, _ in within.values())
+        values = {"offsets_s": {node: round(found[0], 6) for node, found in within.items()}}
+        message = f"{len(within)} other node(s) within {worst * 1e3:.2g} ms of rank 0's clock"
+        findings.append(Finding("clocks.offset", OK, message, "", values))
+    return findings

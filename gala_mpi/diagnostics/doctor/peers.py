@@ -1,18 +1,22 @@
-"""Talk between ranks in which no wait is without a deadline: what a doctor may ask of a job that may be ill."""
+"""The deadline of `doctor` and `bench`, and messages between their ranks. No wait is unbounded, as MPI may hang."""
 
 from __future__ import annotations
 
 import faulthandler
+import math
 import os
 import threading
 import time
 from collections.abc import Callable
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi import _native, output
+from gala_mpi.errors import ConfigError
 from gala_mpi.exit_codes import EXIT_ERROR
 from gala_mpi.mpi.waiting import wait_until
+from gala_mpi.train.machine.libraries import launch
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
@@ -24,13 +28,56 @@ STARTING = "starting MPI"
 STARTS_WITHIN_S = 10.0
 # When even the thread of the watch cannot run, since a call inside a library holds Python's lock.
 LAST_RESORT_S = 15.0
+# A thread cannot wait for longer than some centuries.
+LONGEST_DEADLINE_S = 1e8
+
+
+class Tag(IntEnum):
+    """The tags of messages between peers: one for each stage, so that a late answer is not taken for another."""
+
+    EDGES = auto()
+    RANK_INFO = auto()
+    NODES = auto()
+    PROBE = auto()
+    NODE_FINDINGS = auto()
+    CLOCK = auto()
+    ROUNDS = auto()
+    SILENCE = auto()
+    LINKS = auto()
+    TRY_EXCHANGE = auto()
+    EXCHANGE_REPORT = auto()
+    EXCHANGE_VALID = auto()
+    TRY_GPUS = auto()
+    GPU_LINKS = auto()
+    EXIT_CODE = auto()
+
+
+def check_deadline(deadline_s: float) -> None:
+    """Raise ConfigError unless `deadline_s` is a time that can be waited for."""
+    if not 0 < deadline_s < math.inf:
+        raise ConfigError("deadline_s", deadline_s, "a number above 0")
+
+
+def is_stray(comm: Intracomm) -> bool:
+    """Return whether MPI has left this rank alone though it was launched with others, and it is not the first of them.
+
+    The first one reports that for all.
+    """
+    launched = launch(os.environ)
+    return comm.size == 1 and launched.size > 1 and bool(launched.rank)
 
 
 class Watch:
-    """The deadline of the whole command: a thread that ends the process, and says what it was `doing`."""
+    """The deadline of the whole command: a thread that ends the process, and says what it was `doing`.
 
-    def __init__(self, name: str, deadline_s: float, rank: int) -> None:
-        self._name, self._allowed_s = name, deadline_s
+    It is started before MPI, whose start may hang or crash too.
+    """
+
+    def __init__(self, name: str, deadline_s: float) -> None:
+        rank = launch(os.environ).rank
+        deadline_s = min(deadline_s, LONGEST_DEADLINE_S)
+        self._name = name
+        self._allowed_s = deadline_s
         self._end = time.monotonic() + deadline_s
         self.doing = STARTING
         self._grace_s = GRACE_S if rank else 0.0
@@ -67,14 +114,14 @@ class Peers:
         self.silent: set[int] = set()
         self._unsent: list[Request] = []
 
-    def send(self, value: object, target: int, tag: int) -> None:
+    def send(self, value: object, target: int, tag: Tag) -> None:
         """Send; a receiver that does not take it holds nobody up."""
         request = self.comm.isend(value, target, tag)
         if not wait_until(lambda: bool(request.test()[0]), self.watch.wait_limit_s()):
             # Freed by nobody: the buffer must live as long as the request.
             self._unsent.append(request)
 
-    def receive(self, source: int, tag: int, timeout_s: float, spin: bool = False) -> tuple[bool, Any]:
+    def receive(self, source: int, tag: Tag, timeout_s: float, spin: bool = False) -> tuple[bool, Any]:
         """Whether a message came in time, and what it holds. `spin`: enter MPI all the time, without a sleep."""
         found: list[Any] = []
 
@@ -86,7 +133,7 @@ class Peers:
             return False, None
         return True, found[0].recv()
 
-    def gather(self, value: object, tag: int, timeout_s: float) -> list[Any]:
+    def gather(self, value: object, tag: Tag, timeout_s: float) -> list[Any]:
         """On rank 0 the values of all ranks, None for those that do not answer; elsewhere an empty list."""
         if self.comm.rank:
             self.send(value, 0, tag)
@@ -101,7 +148,7 @@ class Peers:
             values.append(got)
         return values
 
-    def broadcast(self, value: Any, tag: int) -> Any:
+    def broadcast(self, value: Any, tag: Tag) -> Any:
         """What rank 0 gives as `value`, on all ranks. Others wait for it until the end of the watch."""
         if self.comm.rank:
             came, value = self.receive(0, tag, self.watch.left_s() + 2 * GRACE_S)

@@ -19,16 +19,19 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from gala_mpi import output
+from gala_mpi.diagnostics.topology.drawing import draw
 from gala_mpi.diagnostics.topology.measures import DENSE_LIMIT, GraphMeasures, edge_count, measure
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology, warning_of
 from gala_mpi.gossip.topology.mixing import GAMMA, LARGEST_GAMMA
-from gala_mpi.settings import arguments, spellings
+from gala_mpi.settings import spellings
 from gala_mpi.settings.marks import Positional
 from gala_mpi.units import count_of
 
-DESCRIPTION = "Show who sends to whom: gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png"
-NAMES = textwrap.fill(f"names: {', '.join(TOPOLOGIES)}", 80, subsequent_indent=" " * 7, break_on_hyphens=False)
+HELP = "Show who sends to whom: gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png\n\n"
+HELP += textwrap.fill(f"names: {', '.join(TOPOLOGIES)}", 80, subsequent_indent=" " * 7, break_on_hyphens=False)
 MOST_RANKS = 4096
 # The complete graph over 2,048 ranks: 140 MB of JSON.
 MOST_JSON_EDGES = 2**22
@@ -71,9 +74,8 @@ class TopologyOptions:
             raise ConfigError("draw", str(self.draw), "a file name that ends in .png or .svg")
 
 
-def report(args: list[str]) -> str:
-    """What `gala-mpi topology` prints; writes the image. Raises UsageError for what cannot be done."""
-    options = arguments.parse(TopologyOptions, "topology", args)
+def run(options: TopologyOptions) -> int:
+    """Describe the topology, draw it where asked to, and return the exit code. Raises UsageError."""
     per_node = options.ranks_per_node or options.size
     nodes = [f"node{rank // per_node}" for rank in range(options.size)]
     topology = make_topology(options.name, options.size, nodes)
@@ -81,18 +83,11 @@ def report(args: list[str]) -> str:
         reason = f"lists at most {MOST_JSON_EDGES:,} edges, and this graph has {count:,}; omit --json or reduce --size"
         raise ConfigError.because("json", reason)
     if options.draw is not None:
-        # Only now: matplotlib takes a second to import, and not everyone has it.
-        from gala_mpi.diagnostics.topology.drawing import draw
-
         draw(topology, nodes, options.draw)
     measures = measure(topology, nodes, options.gamma)
     text = as_json(topology, measures) if options.json else as_text(options.name, topology, nodes, measures)
-    return text if options.json or options.draw is None else f"{text}\ndrawn to {options.draw}"
-
-
-def help_text(_args: list[str]) -> str:
-    """What `gala-mpi topology --help` prints."""
-    return arguments.help_text(TopologyOptions, "topology", f"{DESCRIPTION}\n\n{NAMES}")
+    output.say(text if options.json or options.draw is None else f"{text}\ndrawn to {options.draw}")
+    return EXIT_OK
 
 
 def as_json(topology: Topology, measures: GraphMeasures) -> str:
@@ -126,7 +121,7 @@ def as_text(asked: str, topology: Topology, nodes: list[str], measures: GraphMea
 
 
 def _title(measures: GraphMeasures) -> str:
-    return f"{measures.name}: {_count(measures.size, 'rank')} on {_count(measures.nodes, 'node')}"
+    return f"{measures.name}: {count_of(measures.size, 'rank')} on {count_of(measures.nodes, 'node')}"
 
 
 def _summary(measures: GraphMeasures) -> Table:
@@ -136,7 +131,7 @@ def _summary(measures: GraphMeasures) -> Table:
     table.add_row("edges", f"{measures.edges}, of them {measures.edges_between_nodes} between nodes")
     messages = f"{measures.messages_per_update:g}, of them {measures.messages_between_nodes:g} between nodes"
     if measures.rotating:
-        messages += f" (mean over a period of {_count(measures.period, 'update')})"
+        messages += f" (mean over a period of {count_of(measures.period, 'update')})"
     table.add_row("messages per update", messages)
     table.add_row("diameter", str(measures.diameter))
     table.add_row(
@@ -217,7 +212,3 @@ def _weights(weights: Iterable[float]) -> str:
 def _span(degrees: tuple[int, ...]) -> str:
     low, high = min(degrees), max(degrees)
     return str(low) if low == high else f"{low} to {high}"
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" if number == 1 else f"{number} {what}s"

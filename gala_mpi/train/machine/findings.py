@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
-
-from gala_mpi.units import spans
 
 OK, WARN, FAIL = "OK", "WARN", "FAIL"
 
@@ -47,34 +45,3 @@ def merge(findings: Iterable[Finding]) -> list[Finding]:
         else:
             merged[key] = finding
     return list(merged.values())
-
-
-def failed(findings: Iterable[Finding]) -> bool:
-    """Whether there is a FAIL."""
-    return any(finding.status == FAIL for finding in findings)
-
-
-def as_json(findings: Iterable[Finding], nodes: Sequence[str]) -> str:
-    """One JSON list of {check, status, ranks, nodes, message, fix, values}; `nodes[r]` is the node of rank r."""
-    entries = []
-    for finding in findings:
-        where = sorted({nodes[rank] for rank in finding.ranks if rank < len(nodes)})
-        entries.append({**dataclasses.asdict(finding), "ranks": list(finding.ranks), "nodes": where})
-    return json.dumps(entries, indent=2)
-
-
-def as_text(findings: Sequence[Finding], title: str) -> str:
-    """The findings by group, one line each, under `title`, and their number by status."""
-    lines = [title]
-    for group in dict.fromkeys(finding.check.partition(".")[0] for finding in findings):
-        lines.append(group)
-        lines += [_line(finding) for finding in findings if finding.check.partition(".")[0] == group]
-    counts = {status: sum(finding.status == status for finding in findings) for status in (OK, WARN, FAIL)}
-    lines.append(", ".join(f"{count} {status}" for status, count in counts.items()))
-    return "\n".join(lines)
-
-
-def _line(finding: Finding) -> str:
-    where = f"{spans(finding.ranks)}: " if finding.ranks else ""
-    fix = f"; fix: {finding.fix}" if finding.fix else ""
-    return f"  {finding.status:<4}  {where}{finding.message}{fix}"

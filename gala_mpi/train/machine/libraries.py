@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gala_mpi.mpi.library import family, netmod, netmods
+from gala_mpi.mpi.library import family
 from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
 
 # A launcher's variables for the number of ranks and the rank. Slurm's come last: they are inherited by what
@@ -105,19 +105,6 @@ def mpirun_of(name: str) -> str:
     return f"the mpirun of {owner}"
 
 
-def ranks(found: Launch, nodes: list[str], library: str) -> list[Finding]:
-    """How many ranks there are on how many nodes, or that they are singletons. `nodes[r]` is the node of rank r."""
-    apart = singletons(found, len(nodes), library)
-    if apart:
-        return apart
-    per_node = [nodes.count(node) for node in dict.fromkeys(nodes)]
-    fewest, most = min(per_node), max(per_node)
-    spread = f"{most}" if fewest == most else f"{fewest} to {most}"
-    by = f", started by {found.launcher}" if found.launcher else ", without a launcher"
-    message = f"{len(nodes)} rank(s) on {len(per_node)} node(s), {spread} a node{by}"
-    return [Finding("ranks.launch", OK, message, "", {"size": len(nodes), "ranks_per_node": per_node})]
-
-
 def thread_level(level: str, nodes: int, library: str, environ: Mapping[str, str]) -> Finding:
     """Whether threads may call MPI, which delivery to other nodes in the background needs."""
     values = {"granted": level}
@@ -132,24 +119,7 @@ def thread_level(level: str, nodes: int, library: str, environ: Mapping[str, str
     return Finding("mpi.threads", WARN, f"{said}: messages to other nodes hold up every update", fix, values)
 
 
-def lost_ranks(nodes: int, library: str, environ: Mapping[str, str]) -> list[Finding]:
-    """WARN if this library ends ranks with those of other nodes that die; docs/compatibility.md has what was seen."""
-    if nodes == 1 or not netmod(library, environ).startswith("ucx"):
-        return []
-    fix = "export MPIR_CVAR_CH4_NETMOD=ofi" if "ofi" in netmods(library) else "an MPICH built with ch4:ofi"
-    message = "MPICH over UCX: a rank aborts if a rank on another node dies while a message to it is in flight"
-    return [Finding("mpi.lost-ranks", WARN, message, fix, {"netmod": "ucx"})]
-
-
-def signals(library: str, environ: Mapping[str, str]) -> list[Finding]:
-    """WARN if the launcher passes no signal on to the ranks: Intel's mpirun, a script that waits for mpiexec.hydra."""
-    if family(library) != "intel" or not environ.get("I_MPI_MPIRUN"):
-        return []
-    message = "Intel's mpirun exits on SIGTERM or SIGUSR1 without forwarding it: the ranks keep training"
-    return [Finding("ranks.signals", WARN, message, "start with mpiexec.hydra in place of mpirun")]
-
-
-def windows(problem: str, library: str) -> Finding:
+def check_windows(problem: str, library: str) -> Finding:
     """Whether there are windows, and of the memory model that a run needs; `problem` says why not, or is empty."""
     values = {"usable": not problem}
     if not problem:

@@ -123,23 +123,3 @@ def _binding(
     if node_cores >= node_ranks:
         fix = bind_fix(found, library, share)
     return Finding("cores.binding", WARN, f"{message}: the run works, but they take turns", fix, values, ranks)
-
-
-def threads(places: Sequence[Placed]) -> list[Finding]:
-    """Whether OMP_NUM_THREADS asks for more threads than a rank has cores."""
-    findings = []
-    for ranks in by_node(places):
-        here = [places[rank] for rank in ranks]
-        findings += [_threads(rank, here[i].omp_num_threads, share(here, i)) for i, rank in enumerate(ranks)]
-    return sorted(findings, key=lambda finding: finding.ranks)
-
-
-def _threads(rank: int, omp: str, share: int) -> Finding:
-    values = {"omp_num_threads": omp, "cores_per_rank": share}
-    asked = omp.partition(",")[0].strip()
-    if asked.isdigit() and int(asked) > share:
-        message = f"OMP_NUM_THREADS={asked}, but the rank has {share} core(s)"
-        return Finding("cores.threads", WARN, message, f"export OMP_NUM_THREADS={share}", values, (rank,))
-    said = f"OMP_NUM_THREADS={omp}" if omp else "OMP_NUM_THREADS is not set"
-    taken = int(asked) if asked.isdigit() and int(asked) else share
-    return Finding("cores.threads", OK, f"{said}; training takes {taken} thread(s) a rank", "", values, (rank,))

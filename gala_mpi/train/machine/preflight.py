@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi.mpi.room import place_of_windows, room
-from gala_mpi.mpi.window import why_no_windows
 from gala_mpi.train.machine.findings import FAIL, OK, Finding, merge
-from gala_mpi.train.machine.libraries import launch, singletons, windows
+from gala_mpi.train.machine.libraries import check_windows, launch, singletons
 from gala_mpi.train.machine.placement import by_node, needless, placed
-from gala_mpi.train.machine.storage import judge_room, shared_memory
+from gala_mpi.train.machine.storage import judge_room, not_shared, shared_memory
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -25,6 +24,9 @@ def ruinous(comm: Intracomm, nbytes_needed_per_rank: int, out: Path | None, libr
     folder, already made by one rank, or None; `library` is the MPI library's version string, which makes the
     fixes exact.
     """
+    # Not at the top: that import starts MPI, before which the command line makes some of these checks.
+    from gala_mpi.mpi.window import why_no_windows
+
     here = placed(platform.node(), os.environ)
     of_windows = place_of_windows(library, os.environ)
     found = room(of_windows)
@@ -38,15 +40,10 @@ def ruinous(comm: Intracomm, nbytes_needed_per_rank: int, out: Path | None, libr
         need = sum(facts[rank][2] for rank in ranks)
         findings.append(shared_memory(facts[ranks[0]][1], need, ranks, library, of_windows))
         if not all(facts[rank][3] for rank in ranks):
-            findings.append(_hidden(out, ranks))
+            findings.append(not_shared(f"{out} does not exist", ranks))
         elif out is not None:
             findings.append(judge_room(str(out), "disk", facts[ranks[0]][4], ranks))
     if comm.size > 1 and not any(finding.check == "memory.shm" and finding.status == FAIL for finding in findings):
-        findings.append(windows(why_no_windows(comm), library))
+        findings.append(check_windows(why_no_windows(comm), library))
     bad = [finding for finding in merge(findings) if finding.status != OK]
     return sorted(bad, key=lambda finding: finding.status != FAIL)
-
-
-def _hidden(out: Path | None, ranks: tuple[int, ...]) -> Finding:
-    message = f"{out} does not exist: every rank must write to the same folder"
-    return Finding("output.shared", FAIL, message, "--out DIR on a file system that all nodes share", {}, ranks)

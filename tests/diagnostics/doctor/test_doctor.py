@@ -19,8 +19,7 @@ from conftest import SUPPORT, Mpi, clean_environment, finish
 from harness.cluster import Cluster
 from rights import without_rights
 
-from gala_mpi.diagnostics.doctor.links import PAYLOAD_BYTES
-from gala_mpi.diagnostics.doctor.verdicts import SLOW_PUT_S
+from gala_mpi.diagnostics.doctor.links import PAYLOAD_BYTES, SLOW_PUT_S
 from gala_mpi.gossip.topology import make_topology
 from gala_mpi.train.machine.findings import FAIL, OK, WARN
 from gala_mpi.train.machine.placement import cores_of_node
@@ -63,8 +62,8 @@ def test_json_holds_all_findings(mpi: Mpi, size: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_text_has_one_line_for_each_finding(mpi: Mpi, size: int, tmp_path: Path) -> None:
-    done = mpi.run(size, *COMMAND, timeout_s=90, cwd=tmp_path)
+def test_text_has_one_line_for_each_finding(one_mpi: Mpi, size: int, tmp_path: Path) -> None:
+    done = one_mpi.run(size, *COMMAND, timeout_s=90, cwd=tmp_path)
     lines = done.stdout.splitlines()
     assert lines[0] == f"gala-mpi doctor: {size} rank(s), topology {make_topology('auto', size).name} (auto)"
     found = [line.split()[0] for line in lines if line.startswith("  ")]
@@ -304,6 +303,8 @@ def test_shared_memory_too_small_for_mpi_itself_is_told_before_it_starts(
         (["--topology", "moebius"], "--topology: invalid value 'moebius'"),
         (["--parameters", "0"], "--parameters: invalid value 0"),
         (["--deadline-s", "-3"], "--deadline-s: invalid value -3.0"),
+        (["--deadline-s", "soon"], "--deadline-s"),
+        (["--deadline-s", "inf"], "--deadline-s"),
         (["--no-such-flag"], "--no-such-flag"),
     ],
     ids=lambda value: value[0] if isinstance(value, list) else "",
@@ -344,12 +345,13 @@ main()
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("module", "name"), [("examination", "own_facts"), ("links", "measure"), ("links", "_serve"), ("exchange", "_run")]
+    ("module", "name"),
+    [("node_checks", "describe_rank"), ("links", "measure"), ("links", "_serve"), ("exchange", "_run")],
 )
 def test_a_rank_that_stops_is_named_in_a_report(mpi: Mpi, module: str, name: str, tmp_path: Path) -> None:
     """Stopped before it says where it is, before the links are measured, as the target of one, or in the exchange."""
     code = STOPS.format(module=module, name=name)
-    process = mpi.start(3, "-c", code, "--deadline-s", "24", "--json", env={"FI_PROVIDER": "tcp"}, cwd=tmp_path)
+    process = mpi.start(3, "-c", code, "--deadline-s=24", "--json", env={"FI_PROVIDER": "tcp"}, cwd=tmp_path)
     try:
         done = finish(process, 60)
     finally:

@@ -10,17 +10,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gala_mpi.diagnostics.doctor import command as doctor
-from gala_mpi.diagnostics.doctor import examination, links, verdicts
+from gala_mpi.diagnostics.doctor import gpu_checks, links, node_checks
+from gala_mpi.diagnostics.doctor.command import as_json, as_text, failed
 from gala_mpi.mpi.library import family as family_of
 from gala_mpi.mpi.library import netmod, netmods
 from gala_mpi.mpi.room import Room
-from gala_mpi.train.machine import devices, libraries, placement, storage
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, as_json, as_text, failed, merge
+from gala_mpi.train.machine import libraries, placement, storage
+from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, merge
 from gala_mpi.units import in_units, spans
 
 MPICH, OPENMPI = "MPICH Version: 5.0.2", "Open MPI v5.0.11, package: ..."
@@ -118,14 +119,14 @@ def test_what_the_environment_says_of_the_launcher(environ: dict[str, str], expe
     ],
 )
 def test_ranks_that_are_runs_of_their_own_fail(found: libraries.Launch, library: str, fix: str) -> None:
-    [finding] = libraries.ranks(found, ["node"], library)
+    [finding] = node_checks.check_launch(found, ["node"], library)
     assert finding.status == FAIL and "started 4 ranks" in finding.message and fix in finding.fix
 
 
 def test_ranks_that_see_each_other_are_counted() -> None:
-    [finding] = libraries.ranks(SRUN, ["a", "a", "b", "b"], MPICH)
+    [finding] = node_checks.check_launch(SRUN, ["a", "a", "b", "b"], MPICH)
     assert finding.status == OK and "4 rank(s) on 2 node(s), 2 a node" in finding.message
-    assert libraries.ranks(NO_LAUNCH, ["a"], MPICH)[0].status == OK
+    assert node_checks.check_launch(NO_LAUNCH, ["a"], MPICH)[0].status == OK
 
 
 def test_fewer_threads_matter_between_nodes_only() -> None:
@@ -141,9 +142,9 @@ def test_fewer_threads_matter_between_nodes_only() -> None:
 
 def test_who_dies_elsewhere_costs_a_rank_on_mpich_over_ucx_alone() -> None:
     both, one = "MPICH Version: 5.0.2\nMPICH Device: ch4:ucx ofi\n", "MPICH Device: ch4:ucx\n"
-    (found,) = libraries.lost_ranks(2, both, {})
+    (found,) = node_checks.check_lost_ranks(2, both, {})
     assert found.status == WARN and found.fix == "export MPIR_CVAR_CH4_NETMOD=ofi"
-    assert "built" in libraries.lost_ranks(2, one, {})[0].fix
+    assert "built" in node_checks.check_lost_ranks(2, one, {})[0].fix
     taken = {"MPICH_CH4_NETMOD": "ofi"}
     for nodes, library, environ in (
         (1, both, {}),
@@ -151,7 +152,7 @@ def test_who_dies_elsewhere_costs_a_rank_on_mpich_over_ucx_alone() -> None:
         (2, "MPICH Device: ch4:ofi", {}),
         (2, "Open MPI", {}),
     ):
-        assert libraries.lost_ranks(nodes, library, environ) == []
+        assert node_checks.check_lost_ranks(nodes, library, environ) == []
     assert netmod(one, {"MPIR_CVAR_CH4_NETMOD": "ofi"}) == "ofi" and netmods(both) == ["ucx", "ofi"]
 
 
@@ -160,31 +161,35 @@ def test_what_killed_runs_have_left_is_told_with_its_owner(tmp_path: Path) -> No
     for name in names:
         (tmp_path / name).write_bytes(bytes(1 << 20))
     with (tmp_path / names[-1]).open("r+b") as file, mmap.mmap(file.fileno(), 0):
-        (much,) = storage.left_behind(Room(10**6, 10**7), (0, 1), tmp_path)
-        (little,) = storage.left_behind(Room(10**9, 10**9), (0, 1), tmp_path)
+        (much,) = node_checks.check_leftovers(Room(10**6, 10**7), (0, 1), tmp_path)
+        (little,) = node_checks.check_leftovers(Room(10**9, 10**9), (0, 1), tmp_path)
     assert (much.status, little.status, little.fix) == (WARN, OK, "") and much.values["files"] == {tmp_path.owner(): 3}
     assert much.message == f"killed runs have left 3.1 MB in {tmp_path} (3 of {tmp_path.owner()})"
     assert f"rm {tmp_path}/mpich_shm_*" in much.fix
     for name in names[:3]:
         (tmp_path / name).unlink()
     with (tmp_path / names[-1]).open("r+b") as file, mmap.mmap(file.fileno(), 0):
-        assert storage.left_behind(Room(0, 10**7), (0,), tmp_path) == []
+        assert node_checks.check_leftovers(Room(0, 10**7), (0,), tmp_path) == []
 
 
 def test_a_launcher_that_passes_no_signal_on_is_told() -> None:
     by_script = {"I_MPI_MPIRUN": "mpirun"}
-    (found,) = libraries.signals("Intel(R) MPI Library 2021.18", by_script)
+    (found,) = node_checks.check_signals("Intel(R) MPI Library 2021.18", by_script)
     assert found.status == WARN and "mpiexec.hydra" in found.fix
-    assert libraries.signals("Intel(R) MPI Library 2021.18", {}) == [] == libraries.signals(MPICH, by_script)
+    assert (
+        node_checks.check_signals("Intel(R) MPI Library 2021.18", {})
+        == []
+        == node_checks.check_signals(MPICH, by_script)
+    )
 
 
 def test_windows_must_be_unified() -> None:
-    assert libraries.windows("", MPICH).status == OK
+    assert libraries.check_windows("", MPICH).status == OK
     problem = "the memory model of windows is not MPI_WIN_UNIFIED"
-    finding = libraries.windows(problem, OPENMPI)
+    finding = libraries.check_windows(problem, OPENMPI)
     assert finding.status == FAIL and "OMPI_MCA_osc=sm,rdma,ucx" in finding.fix and finding.message == problem
     # All-reduce needs them too: the run table lies in one.
-    assert "allreduce" not in finding.fix and "OMPI" not in libraries.windows(problem, MPICH).fix
+    assert "allreduce" not in finding.fix and "OMPI" not in libraries.check_windows(problem, MPICH).fix
 
 
 # Cores
@@ -238,11 +243,11 @@ def test_the_fix_for_a_binding_is_that_of_the_launcher(found: libraries.Launch, 
 
 def test_threads_are_compared_with_the_ranks_share_of_its_cores() -> None:
     places = [place({0, 1, 2, 3}, omp=omp) for omp in ("", "2", "3", "4,2")]
-    few = placement.threads(places[:2])
+    few = node_checks.check_threads(places[:2])
     assert [finding.status for finding in few] == [OK, OK]
     assert [finding.message.partition("; ")[2] for finding in few] == ["training takes 2 thread(s) a rank"] * 2
-    assert "training takes 1 thread" in placement.threads([places[0], place({0, 1, 2, 3}, omp="1")])[1].message
-    findings = placement.threads(places)
+    assert "training takes 1 thread" in node_checks.check_threads([places[0], place({0, 1, 2, 3}, omp="1")])[1].message
+    findings = node_checks.check_threads(places)
     assert [finding.status for finding in findings] == [OK, WARN, WARN, WARN]
     assert findings[1].fix == "export OMP_NUM_THREADS=1"
 
@@ -253,7 +258,7 @@ def test_a_rank_takes_no_core_that_it_sees_but_was_not_given() -> None:
     for number, shares in {0: [8, 8, 16], 2: [2, 2, 2], 12: [8, 8, 12]}.items():
         places = [place(every, given=number), place(every, given=number), place(every, "b", given=number)]
         assert [placement.share(places, rank) for rank in range(3)] == shares
-        assert [finding.values["cores_per_rank"] for finding in placement.threads(places)] == shares
+        assert [finding.values["cores_per_rank"] for finding in node_checks.check_threads(places)] == shares
 
 
 def test_this_process_knows_its_cores() -> None:
@@ -298,8 +303,11 @@ server:/my\040runs /home/my\040runs nfs4 rw 0 0
         ("/home", "ext4"),
     ],
 )
-def test_the_file_system_of_a_path(path: str, kind: str) -> None:
-    assert storage.filesystem(Path(path), MOUNTS) == kind
+def test_the_file_system_of_a_path(path: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self" / "mounts").write_text(MOUNTS)
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
+    assert node_checks.file_system_type(Path(path)) == kind
 
 
 def test_mpi_itself_needs_shared_memory() -> None:
@@ -338,23 +346,23 @@ def test_a_full_or_a_fleeting_file_system_is_told() -> None:
 
 def test_a_file_is_written_and_followed_and_nothing_is_left(tmp_path: Path) -> None:
     out = tmp_path / "not" / "yet"
-    assert storage.hdf5(out, (0,)).status == OK
-    assert storage.output_room(out, (0,)).values["free_bytes"] > 0
+    assert node_checks.check_hdf5(out, (0,)).status == OK
+    assert node_checks.check_output_room(out, (0,)).values["free_bytes"] > 0
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("below", ["", "/below"])
 def test_a_file_in_the_folders_place_fails(below: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
-    finding = storage.hdf5(Path(f"{tmp_path}/file{below}"), (0,))
+    finding = node_checks.check_hdf5(Path(f"{tmp_path}/file{below}"), (0,))
     assert finding.status == FAIL and "file is not a folder" in finding.message and finding.fix.startswith("--out")
     assert (tmp_path / "file").read_text() == "mine"
 
 
 def test_a_folder_that_only_rank_0_sees_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(storage, "APPEARS_WITHIN_S", 0.1)
-    assert storage.visible(str(tmp_path), tmp_path, (1,)).status == OK
-    finding = storage.visible(str(tmp_path / "elsewhere"), tmp_path, (1,))
+    monkeypatch.setattr(node_checks, "APPEARS_WITHIN_S", 0.1)
+    assert node_checks.check_shared_output(str(tmp_path), tmp_path, (1,)).status == OK
+    finding = node_checks.check_shared_output(str(tmp_path / "elsewhere"), tmp_path, (1,))
     assert finding.status == FAIL and "all nodes share" in finding.fix
 
 
@@ -363,32 +371,32 @@ def test_a_folder_that_only_rank_0_sees_fails(tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.parametrize(("present", "usable", "status"), [(0, 0, OK), (4, 4, OK), (4, 0, WARN), (4, None, WARN)])
 def test_gpus(present: int, usable: int | None, status: str) -> None:
-    (finding,) = devices.judge(present, usable, (0, 1))
+    (finding,) = gpu_checks.judge_gpus(present, usable, (0, 1))
     assert finding.status == status
 
 
 def test_ranks_that_take_turns_on_a_gpu_are_told_of_mps() -> None:
     """Each may see its own GPU alone, as number 0."""
-    assert devices.sharing(["a", "b", "c", "d"]) == devices.sharing(["", "", "a"]) == []
-    (finding,) = devices.sharing(["a", "", "b", "a", "c", "c", ""])
+    assert gpu_checks.check_gpu_sharing(["a", "b", "c", "d"]) == gpu_checks.check_gpu_sharing(["", "", "a"]) == []
+    (finding,) = gpu_checks.check_gpu_sharing(["a", "", "b", "a", "c", "c", ""])
     assert (finding.status, finding.ranks) == (WARN, (0, 3, 4, 5)) and "MPS" in finding.fix
     assert finding.message == "4 ranks take turns on 2 GPU(s)"
 
 
 def test_mps_runs_where_its_daemon_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_MPS_PIPE_DIRECTORY", str(tmp_path))
-    assert not devices.mps_runs()
+    assert not gpu_checks.mps_runs()
     (tmp_path / "control").touch()
-    assert devices.mps_runs()
+    assert gpu_checks.mps_runs()
     # A daemon that was killed leaves its files.
     for pid, runs in ((os.getpid(), True), (2**22 + 1, False)):
         (tmp_path / "nvidia-cuda-mps-control.pid").write_text(f"{pid}\n")
-        assert devices.mps_runs() == runs
+        assert gpu_checks.mps_runs() == runs
 
 
 def test_each_way_between_gpus_is_told_with_its_reason() -> None:
-    refused = {0: {1: "", 2: devices.ELSEWHERE}, 1: {0: "", 3: "peer access is not supported"}, 2: {0: ""}}
-    device, host, far = devices.ways(refused)
+    refused = {0: {1: "", 2: gpu_checks.ELSEWHERE}, 1: {0: "", 3: "peer access is not supported"}, 2: {0: ""}}
+    device, host, far = gpu_checks.judge_gpu_links(refused)
     assert (device.status, device.ranks) == (OK, (0, 1, 2)) and "3 link(s) can go from GPU to GPU" in device.message
     assert (far.status, far.ranks) == (OK, (0,)) and "another node" in far.message
     assert (host.status, host.ranks) == (OK, (1,)) and "(1 -> 3): peer access is not" in host.message
@@ -398,17 +406,17 @@ def test_between_gpus_that_are_not_nvidias_messages_take_no_way_of_their_own(mon
     """torch calls AMD's devices so too. Its driver is another library."""
     torch = pytest.importorskip("torch")
     for name in ("gpus_present", "torch_devices"):
-        monkeypatch.setattr(devices, name, lambda *_: 1)
-    monkeypatch.setattr(devices, "kernel_fault", lambda _: None)
+        monkeypatch.setattr(gpu_checks, name, lambda *_: 1)
+    monkeypatch.setattr(gpu_checks, "kernel_fault", lambda _: None)
     monkeypatch.setattr(torch.version, "hip", "6.4")
-    assert devices.gpu_of(0) is None
+    assert gpu_checks.assigned_gpu(0) is None
 
 
 def test_gpus_are_counted_by_their_device_files(tmp_path: Path) -> None:
-    assert devices.gpus_present(tmp_path) == 0
+    assert gpu_checks.gpus_present(tmp_path) == 0
     for name in ("nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm", "nvidia0x"):
         (tmp_path / name).touch()
-    assert devices.gpus_present(tmp_path) == 2
+    assert gpu_checks.gpus_present(tmp_path) == 2
 
 
 # Links and clocks
@@ -424,7 +432,7 @@ def test_gpus_are_counted_by_their_device_files(tmp_path: Path) -> None:
 )
 def test_no_node_is_measured_twice_at_once(graph: tuple[list[str], set[tuple[int, int]]]) -> None:
     nodes, edges = graph
-    rounds = links.rounds_of(sorted(edges), nodes)
+    rounds = links.plan_rounds(sorted(edges), nodes)
     assert sorted(edge for together in rounds for edge in together) == sorted(edges)
     for together in rounds:
         ends = [node for origin, target in together for node in {nodes[origin], nodes[target]}]
@@ -433,7 +441,7 @@ def test_no_node_is_measured_twice_at_once(graph: tuple[list[str], set[tuple[int
 
 def test_a_ring_of_pairs_of_nodes_is_measured_side_by_side() -> None:
     nodes = ["a", "a", "b", "b", "c", "c", "d", "d"]
-    rounds = links.rounds_of([(rank, (rank + 1) % 8) for rank in range(8)], nodes)
+    rounds = links.plan_rounds([(rank, (rank + 1) % 8) for rank in range(8)], nodes)
     assert len(rounds) <= 4 and max(map(len, rounds)) >= 3
 
 
@@ -443,7 +451,7 @@ def link(origin: int = 0, target: int = 1, **changes: Any) -> links.Link:
 
 
 def judge(*measured: links.Link, threads: bool = True, environ: dict[str, str] | None = None) -> list[Finding]:
-    return verdicts.links(measured, ["a", "a", "b", "b"], threads, MPICH, environ or {})
+    return links.judge_links(measured, ["a", "a", "b", "b"], threads, MPICH, environ or {})
 
 
 def test_links_of_the_same_kind_are_one_finding() -> None:
@@ -474,11 +482,9 @@ def test_what_a_link_means(measured: links.Link, threads: bool, environ: dict[st
 
 
 def test_what_is_not_measured_is_told() -> None:
-    assert verdicts.unmeasured([], "reason", "fix") == [] == verdicts.silent([], "looking")
-    [finding] = verdicts.unmeasured([(0, 1), (0, 2)], "reason", "fix")
+    assert links.report_unmeasured([], "reason", "fix") == []
+    [finding] = links.report_unmeasured([(0, 1), (0, 2)], "reason", "fix")
     assert (finding.status, finding.ranks) == (WARN, (0,)) and "2 link(s) not measured: reason" in finding.message
-    [finding] = verdicts.silent([3], "looking")
-    assert (finding.status, finding.ranks) == (FAIL, (3,))
 
 
 def test_no_window_is_made_where_it_would_not_fit() -> None:
@@ -496,39 +502,23 @@ def test_no_window_is_made_where_it_would_not_fit() -> None:
 def test_the_shortest_round_trip_says_how_far_a_clock_is() -> None:
     ahead = 0.2
     trips = [(10.0, 10.0 + ahead + 0.04, 10.05), (11.0, 11.0 + ahead + 0.001, 11.002), (12.0, 12.0 + ahead, 12.1)]
-    offset, error = links.offset_of(trips)
+    offset, error = links.estimate_offset(trips)
     assert offset == pytest.approx(ahead) and error == pytest.approx(0.001)
 
 
 def test_clocks_that_differ_are_told() -> None:
-    assert [finding.status for finding in verdicts.clocks({})] == [OK]
-    findings = verdicts.clocks({"b": (0.01, 1e-4), "c": (-0.3, 1e-4), "d": (0.06, 0.03), "e": None})
+    assert [finding.status for finding in links.judge_clocks({})] == [OK]
+    findings = links.judge_clocks({"b": (0.01, 1e-4), "c": (-0.3, 1e-4), "d": (0.06, 0.03), "e": None})
     assert [finding.status for finding in findings] == [WARN, OK]
     assert "c is -300 ms" in findings[0].message and "chronyd" in findings[0].fix
     assert set(findings[1].values["offsets_s"]) == {"b", "d"}, "a bound that reaches zero proves nothing"
 
 
 def test_versions_must_not_differ() -> None:
-    same = dict.fromkeys(("python", *examination.PACKAGES), "1.0")
-    assert [(f.status, f.ranks) for f in examination.versions([same, same])] == [(OK, ())]
-    found = examination.versions([same, {**same, "torch": "2.0"}, same])
+    same = dict.fromkeys(("python", *node_checks.PACKAGES), "1.0")
+    assert [(f.status, f.ranks) for f in node_checks.check_versions([same, same])] == [(OK, ())]
+    found = node_checks.check_versions([same, {**same, "torch": "2.0"}, same])
     assert [(finding.status, finding.ranks) for finding in found] == [(WARN, (0, 2)), (WARN, (1,))]
     lacking = {name: version for name, version in same.items() if name != "ale-py"}
-    assert examination.versions([lacking])[0].fix == "pip install ale-py"
+    assert node_checks.check_versions([lacking])[0].fix == "pip install ale-py"
     assert "mpi4py.MPI" not in sys.modules
-
-
-@pytest.mark.parametrize(
-    ("args", "expected"),
-    [
-        ([], 120.0),
-        (["--deadline-s", "7"], 7.0),
-        (["--json", "--deadline_s=0.5"], 0.5),
-        (["--deadline-s"], 120.0),
-        (["--deadline-s", "-3"], 120.0),
-        (["--deadline-s", "soon"], 120.0),
-        (["--deadline-s", "inf"], 120.0),
-    ],
-)
-def test_the_deadline_is_known_before_the_arguments_are_read(args: list[str], expected: float) -> None:
-    assert doctor._deadline_s(args) == expected

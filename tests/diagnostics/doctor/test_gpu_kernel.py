@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from gala_mpi.train.machine import devices
+from gala_mpi.diagnostics.doctor import gpu_checks
 from gala_mpi.train.machine.findings import FAIL, OK
 
 NO_KERNEL = "CUDA error: no kernel image is available for execution on the device\nmore advice"
@@ -39,10 +39,10 @@ def test_the_doctor_runs_a_kernel(error, fix, monkeypatch):
             raise RuntimeError(error)
         return torch.zeros(size)
 
-    monkeypatch.setattr(devices, "gpus_present", lambda _: 1)
-    monkeypatch.setattr(devices, "torch_devices", lambda: 1)
+    monkeypatch.setattr(gpu_checks, "gpus_present", lambda _: 1)
+    monkeypatch.setattr(gpu_checks, "torch_devices", lambda: 1)
     monkeypatch.setattr(torch, "ones", ones)
-    (finding,) = devices.devices((0, 1))
+    (finding,) = gpu_checks.check_gpus((0, 1))
     assert finding.status == (FAIL if error else OK) and fix in finding.fix and "\n" not in finding.message
 
 

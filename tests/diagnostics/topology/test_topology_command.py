@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import json
 import subprocess
 import sys
@@ -10,9 +12,16 @@ from pathlib import Path
 import pytest
 
 from gala_mpi.cli import main as cli
-from gala_mpi.diagnostics.topology import command as topology_report
+from gala_mpi.diagnostics.topology.command import run
 from gala_mpi.errors import UsageError
 from gala_mpi.gossip.topology import TOPOLOGIES
+
+
+def report(args: list[str]) -> str:
+    """Return what the command prints, in this process. Raises UsageError."""
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        assert run(cli.parse_options("topology", args)) == 0
+    return printed.getvalue().removesuffix("\n")
 
 
 def command(*args: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
@@ -41,28 +50,27 @@ def test_the_text_shows_the_measures_and_the_adjacency_picture() -> None:
 
 @pytest.mark.parametrize("name", sorted(TOPOLOGIES))
 def test_every_kind_is_described(name: str) -> None:
-    said = topology_report.report([name, "--size", "16", "--ranks-per-node", "2"])
+    said = report([name, "--size", "16", "--ranks-per-node", "2"])
     called = "hierarchical: 16 ranks on 8 nodes (auto)" if name == "auto" else f"{name}: 16 ranks on 8 nodes"
     assert said.startswith(f"{called}\n") and "spectral gap" in said and "effective neighbours" in said
     assert ("warning: a ring of 16 ranks mixes slowly" in said) == (name == "ring")
     called = "ring: 1 rank on 1 node (auto)" if name == "auto" else f"{name}: 1 rank on 1 node"
-    assert topology_report.report([name, "--size", "1"]).startswith(f"{called}\n")
+    assert report([name, "--size", "1"]).startswith(f"{called}\n")
 
 
 def test_effective_neighbours_are_told_for_any_gamma() -> None:
     short, long = (
-        json.loads(topology_report.report(["ring", "--size", "4096", "--json", "--gamma", gamma]))
-        for gamma in ("0", "0.99")
+        json.loads(report(["ring", "--size", "4096", "--json", "--gamma", gamma])) for gamma in ("0", "0.99")
     )
     # Of fresh noise alone a mix of two halves the variance.
     assert short["effective_neighbours"] == pytest.approx(2) and short["gamma"] == 0
     assert long["effective_neighbours"] == pytest.approx(11, rel=1e-3) and "11 of them" in long["warning"]
-    said = topology_report.report(["ring", "--size", "8", "--gamma", "0.5"])
+    said = report(["ring", "--size", "8", "--gamma", "0.5"])
     assert "effective neighbours  " in said and " of 8, at gamma 0.5" in said and "warning" not in said
 
 
 def test_json_says_in_which_update_of_a_period_an_edge_is_used() -> None:
-    said = json.loads(topology_report.report(["base-2", "--size", "3", "--json"]))
+    said = json.loads(report(["base-2", "--size", "3", "--json"]))
     assert said["period"] == 3 and said["messages_per_update"] == 2
     # Ranks 0 and 1, then 0 and 2, then 0 and 1.
     two_thirds = pytest.approx(2 / 3)
@@ -72,7 +80,7 @@ def test_json_says_in_which_update_of_a_period_an_edge_is_used() -> None:
 
 
 def test_many_ranks_are_listed_in_part() -> None:
-    said = topology_report.report(["complete", "--size", "41"])
+    said = report(["complete", "--size", "41"])
     assert "... (40)" in said and said.endswith("... and 1 more rank: --json lists all")
 
 
@@ -85,7 +93,7 @@ def test_json_holds_the_measures_and_rebuilds_the_graph(tmp_path: Path) -> None:
     assert said["spectral_gap"] == pytest.approx(0.2) and said["diameter"] == 2 and said["doubly_stochastic"]
     own = tmp_path / "star.txt"
     own.write_text("".join(f"{source} {target} {weight}\n" for source, target, weight in said["edge_list"]))
-    again = json.loads(topology_report.report([str(own), "--size", "5", "--ranks-per-node", "4", "--json"]))
+    again = json.loads(report([str(own), "--size", "5", "--ranks-per-node", "4", "--json"]))
     assert {**again, "name": "star"} == said
 
 
@@ -136,17 +144,17 @@ def test_help_names_every_kind() -> None:
 def test_drawings_are_images(tmp_path: Path, name: str, size: str) -> None:
     """In this process, where a warning is an error."""
     png, svg = tmp_path / "graph.png", tmp_path / "graph.svg"
-    said = topology_report.report([name, "--size", size, "--ranks-per-node", "3", "--draw", str(png)])
+    said = report([name, "--size", size, "--ranks-per-node", "3", "--draw", str(png)])
     assert said.endswith(f"drawn to {png}")
     assert png.read_bytes().startswith(b"\x89PNG") and png.stat().st_size > 5000
-    assert json.loads(topology_report.report([name, "--size", size, "--json", "--draw", str(svg)]))
+    assert json.loads(report([name, "--size", size, "--json", "--draw", str(svg)]))
     assert "<svg" in svg.read_text("utf-8")
 
 
 def test_a_missing_matplotlib_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     with pytest.raises(UsageError, match=r"^--draw needs matplotlib: pip install matplotlib networkx$"):
-        topology_report.report(["ring", "--size", "4", "--draw", str(tmp_path / "graph.png")])
+        report(["ring", "--size", "4", "--draw", str(tmp_path / "graph.png")])
 
 
 @pytest.mark.extended
@@ -154,7 +162,7 @@ def test_a_missing_matplotlib_is_named_with_its_remedy(monkeypatch: pytest.Monke
     ("code", "absent"),
     [
         (
-            "import gala_mpi.cli.main as c; c.topology(['torus', '--size', '4'])",
+            "import gala_mpi.cli.main as c; c.run_command(['topology', 'torus', '--size', '4'])",
             "torch mpi4py.MPI networkx matplotlib",
         ),
         ("import gala_mpi.train.shutdown", "networkx matplotlib gala_mpi.diagnostics.topology.measures"),

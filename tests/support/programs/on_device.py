@@ -18,9 +18,9 @@ import torch
 from mpi4py import MPI
 from stand_in import StandIn
 
+from gala_mpi.diagnostics.doctor import gpu_checks
 from gala_mpi.gossip import connections
 from gala_mpi.gossip.cuda.driver import Cuda, Device, Done, Work
-from gala_mpi.train.machine import devices
 
 
 class LateCuda(Cuda):
@@ -49,8 +49,10 @@ def own_device(*, late: bool = False) -> Device | None:
 
 if __name__ == "__main__":
     connections.device_of = lambda flat: own_device() if hasattr(flat, "data") else None
-    devices.gpus_present, devices.torch_devices, devices.gpu_of = (lambda _: 1), (lambda: 1), (lambda _: own_device())
-    devices.kernel_fault = lambda _: None
+    gpu_checks.gpus_present = lambda _: 1
+    gpu_checks.torch_devices = lambda: 1
+    gpu_checks.assigned_gpu = lambda _: own_device()
+    gpu_checks.kernel_fault = lambda _: None
     del sys.argv[0]
     if sys.argv[0] == "-m":
         del sys.argv[0]

@@ -1,0 +1,156 @@
+"""GPUs of a node, and how messages go between them. torch is imported only where a GPU is."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
+
+from gala_mpi.files import first_line
+from gala_mpi.gossip.cuda import put_probe
+from gala_mpi.train.machine.devices import kernel_fault
+from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+    from gala_mpi.gossip.cuda.driver import Device
+    from gala_mpi.gossip.topology import Topology
+
+TRIED_BYTES = 4096
+ELSEWHERE = "the target is on another node"
+BY_MPI = "a probe has shown that MPI reads GPU memory"
+MPS = "nvidia-cuda-mps-control"
+
+
+def check_gpus(ranks: tuple[int, ...]) -> list[Finding]:
+    """What the GPUs of this node mean for its `ranks`. Local; takes seconds where there is a GPU."""
+    present = gpus_present(Path("/dev"))
+    usable = torch_devices() if present else 0
+    # This rank's GPU alone: in exclusive mode a context on another would lock out the rank that it belongs to.
+    if usable and (fault := kernel_fault(0)):
+        return [Finding("gpu.devices", FAIL, *fault, {"present": present, "usable": 0}, ranks)]
+    return judge_gpus(present, usable, ranks)
+
+
+def gpus_present(dev: Path) -> int:
+    """GPUs by their device files, whatever torch can do with them."""
+    nvidia = [path for path in dev.glob("nvidia[0-9]*") if path.name[6:].isdigit()]
+    return len(nvidia) or int((dev / "kfd").exists()) or int((dev / "dxg").exists())
+
+
+def torch_devices() -> int | None:
+    """GPUs that torch can use; None without torch."""
+    if find_spec("torch") is None:
+        return None
+    import torch
+
+    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def mps_runs() -> bool:
+    """Whether NVIDIA's MPS runs where CUDA looks for it: by it ranks use a GPU at the same time."""
+    folder = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
+    # A daemon that was killed leaves its files.
+    with contextlib.suppress(OSError):
+        pid = (folder / f"{MPS}.pid").read_text("ascii").strip()
+        if pid.isdecimal():
+            return bool(psutil.pid_exists(int(pid)))
+    return (folder / "control").exists()
+
+
+def judge_gpus(present: int, usable: int | None, ranks: tuple[int, ...]) -> list[Finding]:
+    """Findings on `present` GPUs, of which torch can use `usable` in the first rank of the node."""
+    values = {"present": present, "usable": usable}
+    if not present:
+        return [Finding("gpu.devices", OK, "no GPU: policies run on the CPU", "", values, ranks)]
+    if not usable:
+        reason = "torch is not installed" if usable is None else "torch can use none"
+        fix = "ask the scheduler for GPUs (Slurm: --gpus-per-node); pip install a torch built for this driver's CUDA "
+        fix += "(nvidia-smi shows it), and unset CUDA_VISIBLE_DEVICES"
+        # A job that asked for no GPU still sees the device files.
+        message = f"{present} GPU(s), but {reason}: policies run on the CPU"
+        return [Finding("gpu.devices", WARN, message, f"to use them, {fix}", values, ranks)]
+    return [Finding("gpu.devices", OK, f"{usable} GPU(s) that torch can use", "", values, ranks)]
+
+
+def check_gpu_sharing(gpus: Sequence[str]) -> list[Finding]:
+    """WARN if ranks take turns on a GPU; `gpus` has the name of each rank's: empty for none, or where MPS shares it."""
+    users = Counter(gpus)
+    ranks = tuple(rank for rank, gpu in enumerate(gpus) if gpu and users[gpu] > 1)
+    if not ranks:
+        return []
+    message = f"{len(ranks)} ranks take turns on {len({gpus[rank] for rank in ranks})} GPU(s)"
+    fix = f"start NVIDIA's MPS before the ranks ({MPS} -d), as jobs/train-gpu.sbatch does"
+    return [Finding("gpu.sharing", WARN, message, fix, {}, ranks)]
+
+
+def assigned_gpu(local_rank: int) -> Device | None:
+    """The GPU that training gives to the rank of that number on its node, if there is one of NVIDIA's."""
+    if not gpus_present(Path("/dev")) or not (usable := torch_devices()):
+        return None
+    import torch
+
+    from gala_mpi.gossip.cuda.driver import gpu_at
+
+    if fault := kernel_fault(local_rank % usable):
+        raise RuntimeError("; ".join(fault))
+    return gpu_at(torch.device("cuda", local_rank % usable))
+
+
+def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
+    """The same, if it can be used; and what is to be said of the rank if not."""
+    try:
+        return assigned_gpu(local_rank), "has no NVIDIA GPU"
+    except RuntimeError as error:
+        # One that serves a single process at a time, say.
+        return None, f"cannot use its GPU: {first_line(error)}"
+
+
+def try_gpu_links(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, dict[int, str]]:
+    """What a rank finds of its GPU: the name for `check_gpu_sharing`, and why messages to each out-neighbour do not go
+    from there to another's; empty where they do. Collective.
+
+    Found as training finds it: by a copy.
+    """
+    from gala_mpi.gossip.cuda.device_slots import DeviceSlots
+    from gala_mpi.gossip.transport.mailboxes import Mailboxes
+    from gala_mpi.gossip.transport.progress_thread import ProgressThread
+
+    progress_thread = ProgressThread(comm)
+    mailboxes = Mailboxes(comm, progress_thread, graph, TRIED_BYTES)
+    device, lacks = gpu_or_lack(local_rank)
+    doubt = put_probe.doubt(comm) or ("" if device else f"this rank {lacks}")
+    elsewhere = f"{ELSEWHERE}, and {doubt}" if doubt else BY_MPI
+    slots = DeviceSlots(comm, progress_thread, mailboxes, TRIED_BYTES, device, lacks)
+    found = {t: "" if t in slots.targets else slots.refusals.get(t, elsewhere) for t in mailboxes.outboxes}
+    name = "" if device is None or mps_runs() else device.name()
+    for part in (progress_thread, mailboxes, slots):
+        part.free()
+    return name, found
+
+
+def judge_gpu_links(refused: Mapping[int, Mapping[int, str]]) -> list[Finding]:
+    """One finding for all links that go the same way for the same reason; `refused` has `try_gpu_links` of each
+    rank."""
+    links: dict[str, list[tuple[int, int]]] = {}
+    for origin, targets in refused.items():
+        for target, reason in targets.items():
+            links.setdefault(reason, []).append((origin, target))
+    findings = []
+    for reason, found in sorted(links.items()):
+        way = "can go from GPU to GPU, with --delivery device"
+        if reason == BY_MPI:
+            way = f"can go from the GPU straight to another node, with --delivery device: {reason}"
+        elif reason:
+            named = ", ".join(f"{origin} -> {target}" for origin, target in found[:4])
+            way = f"can only go through host memory ({named}): {reason}"
+        ranks = tuple(sorted({origin for origin, _ in found}))
+        findings.append(Finding("gpu.links", OK, f"{len(found)} link(s) {way}", "", {"links": found}, ranks))
+    return findings
