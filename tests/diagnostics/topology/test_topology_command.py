@@ -126,7 +126,7 @@ def test_bad_input_is_one_line_and_exit_code_2(
 ) -> None:
     (tmp_path / "edges.txt").write_text("0 1\n0 2\n")
     monkeypatch.chdir(tmp_path)
-    assert cli.topology(args) == 2
+    assert cli.run_command(["topology", *args]) == 2
     out, error = capsys.readouterr()
     assert not out and error.startswith("gala-mpi: error: ") and error.count("\n") == 1 and named in error
     assert [path.name for path in tmp_path.iterdir()] == ["edges.txt"]
