@@ -16,7 +16,7 @@ import pandas as pd
 from gala_analysis.learning_curves import total
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
-from gala_analysis.tables import Table, tables_of
+from gala_analysis.tables import JoinedTable, tables_of
 from gala_analysis.throughput import speeds, until_the_next_start
 from gala_analysis.user_metrics import MEANINGS, finite
 from gala_mpi.episode_means import SUCCESS
@@ -59,7 +59,7 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
         yield f"rank-{rank:05d}", axes.join(_means(own.droplevel("rank")))
 
 
-def _intervals(table: Table, width_s: float) -> pd.DataFrame:
+def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
     """Sum and count of the rows of each curve, by rank and interval. Of SPEED it is the seconds that a step takes."""
     meanings, parts = json.loads(table.attributes["meaning"]), []
     for rows in table.pieces():

@@ -9,9 +9,7 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_mpi.runs.reader import TYPES, RunError, StoredTable, predates
-
-__all__ = ["RunError", "piece_of"]
+from gala_mpi.runs.reader import TYPES, StoredTable, predates
 
 
 def piece_of(

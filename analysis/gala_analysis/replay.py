@@ -30,7 +30,7 @@ Update = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Mix:
+class MixRecord:
     """The weights of the messages that a rank mixed at an update, and the norm of its next step; 0 if none is known."""
 
     messages: dict[Update, float]
@@ -75,7 +75,7 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
     return pd.DataFrame({"bound": sums.max(axis=1), "expected": np.sqrt(squares.max(axis=1))}, instants)
 
 
-def history(run: Run) -> dict[Update, Mix]:
+def history(run: Run) -> dict[Update, MixRecord]:
     """The mixes whose whole past is on record, each after all that it depends on."""
     heard = run.table("neighbours", ["update", "rank", "staleness", "message_update", "weight"])
     # Nothing was mixed, or the files are from before weights were recorded.
@@ -98,10 +98,10 @@ def history(run: Run) -> dict[Update, Mix]:
         # A rank that ends posts once more, after its mix and under the same number. So that number is in doubt.
         if all((rank, number) in norms and (rank, number + 1) in norms for rank, number in messages[update])
     }
-    mixes: dict[Update, Mix] = {}
+    mixes: dict[Update, MixRecord] = {}
     # Only a damaged file has a message from the future.
     with contextlib.suppress(CycleError):
         for rank, number in TopologicalSorter(needs).static_order():
             if (rank, number) in needs and all(before in mixes for before in needs[rank, number]):
-                mixes[rank, number] = Mix(messages[rank, number], norms.get((rank, number + 1), 0.0))
+                mixes[rank, number] = MixRecord(messages[rank, number], norms.get((rank, number + 1), 0.0))
     return mixes

@@ -19,7 +19,7 @@ from gala_analysis.command_line import output
 from gala_analysis.csv_cells import as_text
 from gala_analysis.progress import warn
 from gala_analysis.runs import Run
-from gala_analysis.tables import Table, tables_of
+from gala_analysis.tables import JoinedTable, tables_of
 
 WRITER = np.dtype([("rank", "<i4"), ("segment", "<i4")])
 
@@ -57,7 +57,7 @@ def to_parquet(run: Run, folder: Path) -> list[Path]:
             parquet.ParquetWriter(scratch, schema, compression="zstd") as file,
         ):
             for rows in table.pieces():
-                file.write_table(pyarrow.Table.from_pandas(rows, schema, preserve_index=False))
+                file.write_table(pyarrow.JoinedTable.from_pandas(rows, schema, preserve_index=False))
         paths.append(path)
     return paths
 
@@ -94,7 +94,7 @@ def to_hdf5(run: Run, folder: Path) -> list[Path]:
     return [path]
 
 
-def _of_all(table: Table) -> np.dtype:
+def _of_all(table: JoinedTable) -> np.dtype:
     """A row with the columns that all files have: of others HDF5 would show zeros where there are none."""
     names = table.row.names or ()
     common = [name for name in names if all(name in (part.row.names or ()) for part in table.parts if part.rows)]

@@ -20,7 +20,7 @@ from gala_mpi.runs.reader import TYPES, DamagedError, StoredTable, predates, rea
 
 
 @dataclass(frozen=True)
-class Part:
+class TablePart:
     """The rows of a table in one file: `length` in all, of which the first `rows` are not void."""
 
     rank: int
@@ -32,15 +32,15 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Table:
+class JoinedTable:
     """A table of all ranks, rank by rank and segment by segment."""
 
     run: Run
     name: str
-    parts: list[Part]
+    parts: list[TablePart]
 
     @property
-    def _last(self) -> Part:
+    def _last(self) -> TablePart:
         """Of the last segment: later ones may have more columns."""
         return max(self.parts, key=lambda part: part.segment)
 
@@ -66,12 +66,12 @@ class Table:
         """
         return (piece.reindex(columns=self.columns) for piece in self.run.pieces(self.name) if len(piece))
 
-    def read(self, part: Part, rows: slice) -> np.ndarray:
+    def read(self, part: TablePart, rows: slice) -> np.ndarray:
         """Rows of a part."""
         return read_file(part.path, lambda file: file[self.name][rows])
 
 
-def tables_of(run: Run) -> Iterator[Table]:
+def tables_of(run: Run) -> Iterator[JoinedTable]:
     """The tables that the run has. Files that cannot be read are warned of."""
     ranks = sorted({rank for segment in run.segments for rank in segment.files})
     files = [(rank, index) for rank in ranks for index, one in enumerate(run.segments) if rank in one.files]
@@ -83,10 +83,10 @@ def tables_of(run: Run) -> Iterator[Table]:
             except DamagedError as error:
                 warn(str(error))
         if parts:
-            yield Table(run, name, parts)
+            yield JoinedTable(run, name, parts)
 
 
-def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[Part]:
+def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[TablePart]:
     """The part of a table that is in a file; none of one that came after it was written."""
     if predates(file, name):
         return []
@@ -99,4 +99,4 @@ def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[P
     if run.last_update(rank, index) < math.inf:
         valid = bisect.bisect_left(range(rows.length), True, key=is_void)
     segment = run.segments[index]
-    return [Part(rank, segment.number, segment.files[rank], rows.dtype, rows.length, valid)]
+    return [TablePart(rank, segment.number, segment.files[rank], rows.dtype, rows.length, valid)]

@@ -48,7 +48,7 @@ class Column:
 
 
 @dataclass(frozen=True)
-class Table:
+class TableSchema:
     """One compound dataset, to which rows are only ever appended."""
 
     name: str
@@ -120,7 +120,7 @@ EVENTS = {
 
 
 TABLES = (
-    Table(
+    TableSchema(
         "updates",
         "one record, of the first and the last update, every --record-every updates, and every --flush-every-s",
         (
@@ -141,18 +141,18 @@ TABLES = (
             Column("neighbour_distance", "<f8", "1", "mean norm of parameters - message at the last mix, before it"),
         ),
     ),
-    Table(
+    TableSchema(
         "profile",
         "one record for each of the table updates; on a GPU parts are told apart with --profile only, the loss never",
         (*_WHEN, *(Column(f"{part}_s", "<f8", "s", f"sum: {meaning}") for part, meaning in PARTS.items())),
     ),
-    Table(
+    TableSchema(
         "progress",
         "one count of the steps, at each flush and checkpoint; within an update, `update` includes it",
         (*_WHEN, _STEPS, _TOTAL_STEPS, Column("share", "<f4", "1", "of the update under way; 0 between two")),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "episodes",
         "one finished episode; `update` includes the one in which it ended",
         (
@@ -164,7 +164,7 @@ TABLES = (
         ),
     ),
     # Names are values, not columns: under SWMR no dataset or column can be added once the run has begun.
-    Table(
+    TableSchema(
         "episode_info",
         "one value of a finished episode: is_success, or a key of --log-info",
         (
@@ -176,7 +176,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "scalars",
         "one value that a callback or the algorithm recorded",
         (
@@ -187,7 +187,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "evaluations",
         "one evaluation of this rank's policy during training, dated when the policy was copied",
         (
@@ -200,7 +200,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "evaluation_info",
         "one info key of an evaluation: is_success, or a key of --log-info",
         (
@@ -211,7 +211,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "sketches",
         "one snapshot of the parameters, at the same instants on all ranks",
         (
@@ -220,7 +220,7 @@ TABLES = (
             Column("sketch", "<f4", "1", "count sketch of the parameters; linear, the hash is the same on all ranks"),
         ),
     ),
-    Table(
+    TableSchema(
         "gradient_sketches",
         "with --sketch-gradients, the first gradient of this rank after each instant of `sketches`",
         (
@@ -230,7 +230,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "neighbours",
         "one record per in-neighbour, and per rank that stands in for a lost one, for each of the table updates",
         (
@@ -249,7 +249,7 @@ TABLES = (
             Column("lost", "?", "1", "nothing was heard of it for --neighbour-timeout-s"),
         ),
     ),
-    Table(
+    TableSchema(
         "events",
         "one event, as this rank saw it",
         (
@@ -260,7 +260,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "memory",
         "one look, every --machine-every-s seconds",
         (
@@ -272,7 +272,7 @@ TABLES = (
         ),
         SMALL_CHUNK_BYTES,
     ),
-    Table(
+    TableSchema(
         "devices",
         "one look at a device, every --machine-every-s seconds, by the first rank of each host: at GPUs that its ranks "
         "train on (extra `gpu`), and at processors and their memory where the system lets a user read their energy",

@@ -22,7 +22,7 @@ from gala_mpi.runs.checkpoint import LARGEST_COUNT, LARGEST_SUM, Facts
 from gala_mpi.runs.reader import RunError, StoredTable, predates, read_file, read_header
 from gala_mpi.runs.run_folder import metrics_files, stored_rank_file
 from gala_mpi.runs.summary import MOST_EPISODES
-from gala_mpi.runs.transitions import Stored, examine, transition_files
+from gala_mpi.runs.transitions import StoredFile, examine, transition_files
 
 # The tables whose rows give a rank's steps at an instant.
 COUNTING = ("progress", "updates", "episodes")
@@ -80,7 +80,9 @@ def _one_by_one(read: Callable[[int], RankProgress], size: int) -> list[RankProg
 
 
 def stored_progress(
-    listing: Listing, examine_file: Callable[[Path], Stored | None] = examine, for_each_rank: ForEachRank = _one_by_one
+    listing: Listing,
+    examine_file: Callable[[Path], StoredFile | None] = examine,
+    for_each_rank: ForEachRank = _one_by_one,
 ) -> StoredProgress:
     """How far the stored steps have taken a run. Raises UsageError for transitions of a newer format.
 
@@ -100,7 +102,9 @@ def stored_progress(
     return replace(found, steps=steps)
 
 
-def _of_rank(listing: Listing, examine_file: Callable[[Path], Stored | None], segment: int, rank: int) -> RankProgress:
+def _of_rank(
+    listing: Listing, examine_file: Callable[[Path], StoredFile | None], segment: int, rank: int
+) -> RankProgress:
     transitions = listing.paths.get((segment, rank))
     stored = examine_file(transitions) if transitions else None
     stored_steps = stored.count + stored.skipped if stored else 0

@@ -82,7 +82,7 @@ class TransitionFile(TableFile):
 
 
 @dataclass(frozen=True)
-class Stored:
+class StoredFile:
     """A file, with the number of its rows and of its `skipped` steps when it was opened."""
 
     path: Path
@@ -111,13 +111,16 @@ class Stored:
             log.warning("%s: %d of its %d transitions are damaged; the others are used", self.path, missing, self.count)
 
 
+Stored = StoredFile
+
+
 def transition_files(run: Path) -> dict[tuple[int, int], Path]:
     """Those of a run, in order, by segment and rank."""
     names = filter(None, (FILE_NAME.fullmatch(path.name) for path in run.glob(f"{FOLDER}/*.h5")))
     return dict(sorted(((int(name[1]), int(name[2])), run / FOLDER / name[0]) for name in names))
 
 
-def examine(path: Path) -> Stored | None:
+def examine(path: Path) -> StoredFile | None:
     """What a file holds; None, with a warning, if it cannot be opened. Raises UsageError if its format is newer."""
     try:
         with growing_file(path, cut=True) as (file, _):
@@ -126,7 +129,7 @@ def examine(path: Path) -> Stored | None:
             skipped = 0
             with contextlib.suppress(*UNREADABLE):
                 skipped = int(file[SKIPPED][-1]["steps"])
-            return Stored(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]), skipped, version)
+            return StoredFile(path, dict(json.loads(file.attrs["about"])), len(file[TABLE]), skipped, version)
     except NewerFormatError as error:
         raise UsageError(f"{path} cannot be read: {error}") from error
     except UNREADABLE as error:

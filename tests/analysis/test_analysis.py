@@ -21,11 +21,11 @@ from matplotlib.figure import Figure
 from warm import analyse
 
 from gala_analysis.__main__ import COMMANDS, main
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import FATES, draw_fates
 from gala_analysis.style import COLOURS, fill, look
 from gala_mpi import _native
+from gala_mpi.runs.reader import RunError
 from gala_mpi.settings import TrainConfig
 
 

@@ -11,8 +11,8 @@ from made_runs import row, write_rank
 
 from gala_analysis import replay
 from gala_analysis.consensus import beside, by_instant, distances
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
+from gala_mpi.runs.reader import RunError
 
 UPDATES, DIMENSION = 400, 64
 HALVES = {rank: {"mixing": {0: {1 - rank: 0.5}}} for rank in range(2)}

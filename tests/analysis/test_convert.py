@@ -18,7 +18,7 @@ import pytest
 from made_runs import row, write_rank
 
 from gala_analysis import convert, runs
-from gala_analysis.rank_file import RunError
+from gala_mpi.runs.reader import RunError
 from gala_mpi.runs.run_folder import rank_file
 
 RESUMED = {"time_s": 6.0, "update": 60, "agent_steps": 480, "size": 2, "updates": [60, 60]}

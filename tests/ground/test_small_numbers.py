@@ -37,7 +37,7 @@ def test_watch_shows_them(mean, text):
     rank = RankView(0, RUNNING, steps_per_s=0.2, mean_return=-0.00031, staleness=3.0, distance=0.00012)
     view = View("run", "Task-v0", RUNNING, False, 50.0, 10, 100, 0.2, mean, 20, (rank,), None, (), None, None)
     assert lines.cells(rank)[2:6] == ("0.2", "-0.00031", "3", "0.00012")
-    assert {"0.2", text} <= {*lines.summary(view).split()}
+    assert {"0.2", text} <= {*lines.status_line(view).split()}
 
 
 def test_training_shows_returns_in_a_small_unit(one_mpi, tmp_path):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gala_mpi import output
-from gala_mpi.diagnostics.watch import lines
+from gala_mpi.diagnostics.watch.lines import event_lines, status_line, table_lines
 from gala_mpi.diagnostics.watch.observer import RUN, Observer
 from gala_mpi.diagnostics.watch.scheduler import has_queued_job
 from gala_mpi.diagnostics.watch.view import Event, View
@@ -64,7 +64,7 @@ def run(options: WatchOptions) -> int:
         _wait_for_run(options.run)
     observer = Observer(options.run)
     if options.once:
-        output.say("\n".join(lines.table(_known(observer, math.inf))))
+        output.say("\n".join(table_lines(_known(observer, math.inf))))
     elif _on_a_terminal():
         _show(observer, options)
     else:
@@ -134,7 +134,7 @@ def _print_lines(observer: Observer, every_s: float) -> None:
             # The last line covers all ranks, not only those whose turn it was.
             view = observer.look(math.inf)
         new = tuple(event for event in view.events if event not in told)
-        output.say("\n".join([*lines.happened(new), lines.summary(view)]))
+        output.say("\n".join([*event_lines(new), status_line(view)]))
         if view.over:
             return
         told.update(new)

@@ -11,7 +11,7 @@ Numbers = npt.NDArray[np.float64]
 MOST_POINTS = 2048
 
 
-class Course:
+class CurvePoints:
     """Points (time_s, value) in any order. Of more than MOST_POINTS some are forgotten, of all times alike."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ def cells(rank: RankView) -> tuple[str, ...]:
     )
 
 
-def summary(view: View) -> str:
+def status_line(view: View) -> str:
     """How the run stands, in one line."""
     mean = legible(view.mean_return, 2, commas=False)
     returns_text = f"mean return {mean} over {view.episodes_text}" if view.episodes else "no episode since this start"
@@ -44,16 +44,16 @@ def summary(view: View) -> str:
     return "  |  ".join(parts)
 
 
-def happened(events: tuple[Event, ...]) -> Iterator[str]:
+def event_lines(events: tuple[Event, ...]) -> Iterator[str]:
     """A line for each event."""
     return (f"{clock(event.time_s)}  |  {event.text}" for event in events)
 
 
-def table(view: View) -> Iterator[str]:
+def table_lines(view: View) -> Iterator[str]:
     """The run, its events, and a line for each rank under the columns' names."""
     yield f"{view.name}: {view.task}"
-    yield summary(view)
-    yield from happened(view.events)
+    yield status_line(view)
+    yield from event_lines(view.events)
     rows = [NAMES, *map(cells, view.ranks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:

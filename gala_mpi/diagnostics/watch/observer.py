@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.diagnostics.watch.course import Course
+from gala_mpi.diagnostics.watch.course import CurvePoints
 from gala_mpi.diagnostics.watch.view import (
     ENDED,
     LOOKING,
@@ -239,8 +239,8 @@ class Observer:
         self._ranks: dict[int, WatchedRank] = {}
         self._turns: deque[int] = deque()
         self._history: deque[Iterator[tuple[Rows, Rows, int]]] = deque()
-        self._returns = Course()
-        self._speeds = Course()
+        self._returns = CurvePoints()
+        self._speeds = CurvePoints()
         self._file_clock_ns = 0
         self._end = End()
         self._outcome: Outcome | None = None

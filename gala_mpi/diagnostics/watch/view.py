@@ -53,7 +53,7 @@ class Event:
 
 @dataclass(frozen=True)
 class View:
-    """A run now. `over` is whether nothing more is to come; the curves are those of `course.Course`."""
+    """A run now. `over` is whether nothing more is to come; the curves are those of `course.CurvePoints`."""
 
     name: str
     task: str

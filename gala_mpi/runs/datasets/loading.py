@@ -18,7 +18,7 @@ from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.datasets.windows import episode_with_windows, file_with_windows, has_whole_window
 from gala_mpi.runs.private_values import read_key
 from gala_mpi.runs.reader import UNREADABLE
-from gala_mpi.runs.transitions import FOLDER, Stored, examine, transition_files
+from gala_mpi.runs.transitions import FOLDER, StoredFile, examine, transition_files
 from gala_mpi.settings import EnvironmentConfig
 
 log = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
     return np.concatenate([np.zeros(0, spaces.row), *parts])
 
 
-def has_spaces(file: Stored) -> bool:
+def has_spaces(file: StoredFile) -> bool:
     """Whether the file's spaces can be read. Warns if not."""
     try:
         Spaces.read(file.about)
@@ -39,7 +39,7 @@ def has_spaces(file: Stored) -> bool:
     return True
 
 
-def newest(files: Sequence[Stored], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
+def newest(files: Sequence[StoredFile], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
     """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`.
 
     Rows without the history of the `spaces`, or with another, get their windows anew.

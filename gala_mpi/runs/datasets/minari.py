@@ -33,7 +33,7 @@ from gala_mpi.runs.datasets.origin import Origin, without_values
 from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.datasets.windows import episode_starts
 from gala_mpi.runs.private_values import new_key, read_key
-from gala_mpi.runs.transitions import Stored, examine, transition_files
+from gala_mpi.runs.transitions import StoredFile, examine, transition_files
 
 AUTHOR = "gala-mpi"
 # Integers below it are exact in float32.
@@ -125,7 +125,7 @@ def _env_spec(environments: list[Any], own: Spaces) -> EnvSpec | None:
         return None
 
 
-def _checked_episodes(files: list[Stored], own: Spaces, continued: list[bool]) -> Iterator[Array]:
+def _checked_episodes(files: list[StoredFile], own: Spaces, continued: list[bool]) -> Iterator[Array]:
     """Yield the episodes of all files, and append to `continued` whether the start of each may be missing.
 
     After the last, warn of values that are rounded or outside the spaces.

@@ -10,8 +10,10 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.control.history import History
+from gala_mpi.control.policy_view import PolicyView
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.finite import LARGEST_OBSERVATION, LARGEST_REWARD
+from gala_mpi.envs.layer import find_layer
 from gala_mpi.envs.space_json import describe_spaces, spaces_from
 from gala_mpi.envs.spaces import ROUNDING, UNBOUNDED, Actions, Array, Observations
 from gala_mpi.envs.transitions import transition_type
@@ -38,9 +40,10 @@ class Spaces:
 
     @classmethod
     def of(cls, simulators: Simulators) -> Spaces:
-        """Without action masks."""
-        history = getattr(simulators, "history", None)
-        limit = getattr(simulators, "rate_limit", None)
+        """Return the spaces of the transitions that these simulators make, which have no action masks."""
+        view = find_layer(simulators, PolicyView)
+        history = view.history if view else None
+        limit = view.rate_limit if view else None
         flattened = tuple(simulators.chain.flattened)
         changes = tuple(limit.most.tolist()) if limit else ()
         return cls(simulators.observations.unmasked, simulators.actions, flattened, history, changes)

@@ -15,7 +15,7 @@ from simulated_run import ALONE, SimulatedRun
 
 from gala_mpi.cli.main import parse_options
 from gala_mpi.diagnostics.watch import command, observer
-from gala_mpi.diagnostics.watch.course import MOST_POINTS, Course
+from gala_mpi.diagnostics.watch.course import MOST_POINTS, CurvePoints
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.diagnostics.watch.view import View
 from gala_mpi.errors import UsageError
@@ -209,7 +209,7 @@ def test_distances_are_of_one_instant_however_late_each_file_was_read() -> None:
 
 
 def test_a_curve_covers_the_whole_run_however_many_points_there_were() -> None:
-    course = Course()
+    course = CurvePoints()
     for second in range(20 * MOST_POINTS):
         course.add([(second, 2 * second)])
     points = course.points()

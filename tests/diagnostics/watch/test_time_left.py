@@ -5,7 +5,7 @@ import math
 import pytest
 from simulated_run import SimulatedRun
 
-from gala_mpi.diagnostics.watch.lines import summary
+from gala_mpi.diagnostics.watch.lines import status_line
 from gala_mpi.diagnostics.watch.observer import Observer
 
 
@@ -13,6 +13,6 @@ from gala_mpi.diagnostics.watch.observer import Observer
 def test_no_time_is_given_for_an_update_that_goes_past_the_budget(budget, said, tmp_path):
     run = SimulatedRun(tmp_path / "run", 1, total_steps=budget)
     run.write(0, 100)
-    line = summary(Observer(run.folder).look(math.inf))
+    line = status_line(Observer(run.folder).look(math.inf))
     run.end()
     assert f"|  {said}  |" in line
