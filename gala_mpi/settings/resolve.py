@@ -36,6 +36,8 @@ SHAPES_POLICY = (
 # What a new run takes from that of --init-from, unless flags say otherwise.
 INHERITED = {*SHAPES_POLICY, "max_action_change", "initial_action", "action_masks", "centre_rewards"}
 INHERITED |= vars(PolicyConfig()).keys() - {"probability_floor"}
+# Gymnasium's wrappers that a new run must not have, and the flags that take their place.
+LOSES_STATISTICS = {"NormalizeObservation": "--normalise-observations", "NormalizeReward": "--normalise-rewards"}
 
 # Gives the defaults of an environment's kind of simulator, which go over a built-in preset.
 KindDefaults = Callable[[EnvironmentConfig], Mapping[str, Any]]
@@ -87,6 +89,7 @@ def apply_flags(
         _keep_from_resumed(settings, resumed)
     else:
         trained = read_trained(folder) if read_trained and (folder := settings.values["init_from"]) else None
+        _refuse_lost_statistics(settings.values["wrapper"])
         _check_networks(settings, trained)
         _check_algorithm(base_algorithm, settings, base_source)
     earlier = resumed or trained
@@ -217,6 +220,15 @@ def _check_algorithm(made_for: str, settings: Sourced, source: str) -> None:
     raise ConfigError.because(
         "preset", f"{source.removeprefix('preset ')} is for {made_for}, not {algorithm}; {remedy}"
     )
+
+
+def _refuse_lost_statistics(wrappers: Iterable[str]) -> None:
+    """Raise ConfigError for wrappers of Gymnasium's that do what this package must do itself."""
+    for wrapper in wrappers:
+        module, _, name = wrapper.partition(":")
+        if module.startswith("gymnasium.") and name in LOSES_STATISTICS:
+            why = f"the running statistics of {wrapper} are neither shared between ranks nor saved with the policy"
+            raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
 
 
 def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:

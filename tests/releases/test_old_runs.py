@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from commands import run_export
 from conftest import ROOT
 from make_run import SMALL, TASKS
 from released_runs import FIFTH, FIRST, FOURTH, SECOND, THIRD, contents, newest, unpack
@@ -26,7 +27,6 @@ from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.export import command as export
 from gala_mpi.runs import checkpoint
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import TrainConfig
@@ -117,7 +117,7 @@ def test_readers_see_all_of_it_and_change_nothing(run, one_mpi, tmp_path):
     assert (status.state, status.code, status.steps, status.segment) == ("finished", 0, 4096, 1)
     assert (view.state, view.steps, [rank.state for rank in view.ranks]) == ("finished", 4096, ["ended"] * 2)
     assert len(read_run(run).table("episodes")) == sum(newest(run, rank).facts.episodes for rank in range(2))
-    assert "update 32" in export.report([str(run), "--policy", "mean", "--out", str(tmp_path / "policy.pt2")])
+    assert "update 32" in run_export([str(run), "--policy", "mean", "--out", str(tmp_path / "policy.pt2")])
     done = one_mpi.run(1, "-m", "gala_mpi", "eval", str(run), "--policy", "mean", "--episodes", "2")
     assert done.returncode == 0, done.stderr
     assert contents(run) == before

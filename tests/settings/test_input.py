@@ -18,7 +18,7 @@ from gala_mpi.cli.train import parse
 from gala_mpi.diagnostics.topology.command import report
 from gala_mpi.diagnostics.topology.measures import measure
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.evaluation.eval.command import EvalOptions
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.gossip.topology.edge_list import read_edge_list
 from gala_mpi.settings import TrainConfig, spellings

@@ -15,7 +15,7 @@ from settings_cases import SPACES, lay_out, resolved
 from gala_mpi.cli import arguments, dry_run
 from gala_mpi.cli.train_options import help_text
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.eval.options import EvalOptions
+from gala_mpi.evaluation.eval.command import EvalOptions
 from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import files, schema

@@ -30,10 +30,6 @@ from gala_mpi.train.settings.surprises import unused
 
 # A path may have 4,096 bytes, and the files of a run need the rest.
 LONGEST_FOLDER = 3900
-LOSES_STATISTICS = {
-    "NormalizeObservation": "--normalise-observations",
-    "NormalizeReward": "--normalise-rewards",
-}
 log = logging.getLogger(__name__)
 
 
@@ -113,7 +109,6 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
                 raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
     config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
     _check_storable(config)
-    _refuse_lost_statistics(config)
     for condition in kind.conditions():
         kind.check_condition(condition)
     for warning in kind.warnings():
@@ -141,15 +136,6 @@ def _check_folder(out: Path | None, resume: Path | None) -> None:
             if out.is_dir() and holds_a_run(out):
                 remedy = "continue it with --resume, remove it, or choose another folder"
                 raise ConfigError.because("out", f"{str(out)!r} already holds a run; {remedy}")
-
-
-def _refuse_lost_statistics(config: TrainConfig) -> None:
-    """Refuse a new run that wants wrappers of Gymnasium's for what this package does itself."""
-    for wrapper in config.environment.wrapper if config.run.resume is None else ():
-        module, _, name = wrapper.partition(":")
-        if module.startswith("gymnasium.") and name in LOSES_STATISTICS:
-            why = f"the running statistics of {wrapper} are neither shared between ranks nor saved with the policy"
-            raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
 
 
 def _check_storable(config: TrainConfig) -> None:
