@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from gala_mpi.plants.tables import SECONDS
+from gala_mpi.plants.sections import SECONDS
 from gala_mpi.text_files import excerpt, read_text
 
 LARGEST_BYTES = 2**27

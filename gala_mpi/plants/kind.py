@@ -25,8 +25,7 @@ from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.plants.known_reward import known_reward
 from gala_mpi.plants.plant_env import FAILED, PlantEnv
 from gala_mpi.plants.rates import check_limited, limit_settings
-from gala_mpi.plants.stored_step import settle_substeps, stored_substeps
-from gala_mpi.plants.stored_task import changed_parts, store_task, stored_conditions
+from gala_mpi.plants.stored import changed_parts, settle_substeps, store_task, stored_conditions, stored_substeps
 from gala_mpi.plants.task_file import about_task
 from gala_mpi.plants.wiring import Task, load_task
 from gala_mpi.settings import EnvironmentConfig
@@ -186,7 +185,7 @@ class TaskFileKind(Kind):
         steps = {
             name: f"{task.file.timing.period_s / substeps:g} s"
             for name, task in self.tasks_in(training_conditions(self)).items()
-            if (substeps := _stored_substeps(run, task))
+            if (substeps := stored_substeps(run, task))
         }
         if len(set(steps.values())) > 1:
             return [f"solver step: {', '.join(f'{step} in {name}' for name, step in steps.items())}"]
@@ -249,7 +248,7 @@ class _StoredTask(StoredEnvironment):
         if not changed and (before := stored_conditions(run)) and before.keys() != {one.name for one in trained}:
             changed = f"the conditions of training ({', '.join(before)})"
         steps = [
-            (limits, _stored_substeps(run, task))
+            (limits, stored_substeps(run, task))
             for task in self._kind.tasks_in(trained).values()
             if (limits := task.file.model.step_limits)
         ]
@@ -270,11 +269,6 @@ class _StoredTask(StoredEnvironment):
     def had_condition(self, condition: Condition, trained: EnvironmentConfig) -> bool:
         """Compare the run's digests, as the file may have been edited since."""
         return stored_conditions(self.run).get(condition.name) == self._kind.task_in(condition).digests
-
-
-def _stored_substeps(run: Path, task: Task) -> int | None:
-    with about_task(task.file.path):
-        return stored_substeps(run, task)
 
 
 def _record_folder(options: dict[str, Any]) -> Path | None:

@@ -13,12 +13,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.plants.tables import Table
+from gala_mpi.plants.sections import Section
 
 PLANTS = {
     "fmu": "gala_mpi.plants.fmu.model:FmuModel",
@@ -130,8 +130,8 @@ class Plant(ABC):
 class PlantModel(ABC):
     """A plant as its files describe it. Making one runs none of the plant's code."""
 
-    keys: ClassVar[tuple[str, ...]]
-    """The keys of its section. The first names its file or folder: `name = "path"` is short for that key alone."""
+    section: ClassVar[type[Section]]
+    """The keys of its section. The first is the `ExistingPath` of its file or folder."""
     path: Path
     """Its file or folder."""
     variables: Mapping[str, Variable]
@@ -152,8 +152,8 @@ class PlantModel(ABC):
     """The limits within which a trial chooses the solver step. None if the plant controls its own step."""
 
     @abstractmethod
-    def __init__(self, section: Table, timing: Timing) -> None:
-        """Read its section. Raises ValueError with the cause and the remedy."""
+    def __init__(self, section: Any, timing: Timing) -> None:
+        """Read the files that its `section` names. Raises ValueError with the cause and the remedy."""
 
     @property
     def evaluation_starts(self) -> int | None:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from gala_mpi.envs.finite import LARGEST_REWARD
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.formula import Formula
-from gala_mpi.plants.plant import PlantFailedError, Value
+from gala_mpi.plants.plant import Plant, PlantFailedError, Value
 from gala_mpi.plants.task_file import about_task
 from gala_mpi.plants.wiring import Task
 from gala_mpi.user_code import SimulatorError
@@ -45,8 +45,13 @@ class PlantEnv(gymnasium.Env[Array, Array]):
     worst reward of a step, for each period that is lost and for the learner's horizon beyond them. A seeded reset
     forgets that worst reward, so that an episode of an evaluation does not depend on earlier ones.
 
-    `substeps` replaces the task's own.
-    If it `warns`, the job's first simulator logs its 1st, 10th, 100th, ... failure. For `record`, see `Plant.record`.
+    Args:
+        task: The task in one condition.
+        instance: Which simulator of the job this is.
+        substeps: Replaces the task's own number of solver steps in a period.
+        record: As for `Plant.record`.
+        plant: An open plant with those steps, in place of a new one. Its failures are not logged. Otherwise the job's
+            first simulator logs its 1st, 10th, 100th, ... failure.
     """
 
     def __init__(
@@ -55,8 +60,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         instance: Instance,
         substeps: int | None = None,
         *,
-        warns: bool = True,
         record: Path | None = None,
+        plant: Plant | None = None,
     ) -> None:
         file = task.file
         self.task = task
@@ -87,9 +92,9 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self._horizon_periods = round(1 / (1 - min(instance.discount, LARGEST_DISCOUNT)))
         # The periods since control began, which are negative during the warm-up.
         self._period = 0
-        self._warns = warns and instance.index == 0 and not instance.evaluation
+        self._warns = plant is None and instance.index == 0 and not instance.evaluation
         with about_task(file.path):
-            self._plant = file.model.open([*file.actions, *task.driven], task.outputs, self._timing, instance)
+            self._plant = plant or task.open(self._timing, instance)
         if record:
             self._plant.record(record)
 

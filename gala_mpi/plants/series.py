@@ -10,15 +10,12 @@ from array import array
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
+from typing import Annotated, Any, Literal
 
 import numpy as np
 
-from gala_mpi.plants.tables import Table, as_seconds, wrong
+from gala_mpi.plants.sections import ExistingPath, Range, Seconds, Section, Text, as_seconds, one_or_several, wrong
 
-KEYS = (
-    *("file", "start", "evaluation_start", "interpolation", "longest_gap"),
-    *("decimal", "time", "time_format", "time_zone"),
-)
 # Times this close, as a share of the file's span, are the same: 3 * 0.3 must not fall short of a row at 0.9.
 ROUNDING = 1e-12
 # If this share of the rows is evenly spaced, the file is a record, in which a step so many times as long is a gap.
@@ -27,11 +24,23 @@ GAP_STEPS = 5
 # Clocks are changed early on a Sunday in one of these months.
 CHANGE_MONTHS = (3, 4, 9, 10, 11)
 
-Range = tuple[float, float]
+
+class SeriesSection(Section, frozen=True):
+    """The section [series]. A start is a time, a date, a range of either, or "random"."""
+
+    file: Annotated[ExistingPath, '"demand.csv"']
+    start: Any = None
+    evaluation_start: Any = None
+    interpolation: Literal["linear", "hold"] = "linear"
+    longest_gap: Seconds | None = None
+    decimal: Literal[".", ","] | None = None
+    time: Annotated[tuple[str, ...], one_or_several(lambda _, name: str(name))] = ()
+    time_format: Annotated[Text, '"%d/%m/%Y %H:%M"'] = ""
+    time_zone: Annotated[Text, '"Europe/Berlin"'] = ""
 
 
 class Series:
-    """The section [series], and those columns of its file that have one of the `wanted` names. Errors are ValueError.
+    """Those columns of a series' file that have one of the `wanted` names. Errors are ValueError.
 
     Attributes:
         units: The unit of each column beside the time, by name. It may be empty.
@@ -39,22 +48,17 @@ class Series:
         lines: The number of each row's line in the file.
     """
 
-    def __init__(self, section: Table, wanted: set[str]) -> None:
+    def __init__(self, section: SeriesSection, wanted: set[str]) -> None:
         # This imports pandas, which a task without a series can do without.
         from gala_mpi.plants.csv_file import TIME_NAME, CsvFile, find_time, read_times
 
-        self.path: Path = section.path("file", '"demand.csv"')
+        self.path = Path(section.file)
         self._section = section
-        self._holds = section.choice("interpolation", ("linear", "hold")) == "hold"
-        decimal = section.choice("decimal", (".", ","))
-        time_format = section.text("time_format", '"%d/%m/%Y %H:%M"') if "time_format" in section else ""
-        zone = section.text("time_zone", '"Europe/Berlin"') if "time_zone" in section else ""
-        given = section.values.get("time", [])
-        time_names = [str(name) for name in (given if isinstance(given, list) else [given])]
+        self._holds = section.interpolation == "hold"
         with self.reading():
-            file = CsvFile(self.path, wanted, decimal)
-            time_names = time_names or find_time(file)
-            seconds, dates, has_zone = read_times(file, time_names, time_format, zone)
+            file = CsvFile(self.path, wanted, section.decimal)
+            time_names = list(section.time) or find_time(file)
+            seconds, dates, has_zone = read_times(file, time_names, section.time_format, section.time_zone)
             # Of several columns that make the time, the hour may also be a signal.
             hidden = [name for name in time_names if len(time_names) == 1 or TIME_NAME.fullmatch(name)]
             self.units = {name: unit for name, unit in file.units.items() if name and name not in hidden}
@@ -95,9 +99,11 @@ class Series:
                 f"warm-up and forecasts needs {before_s + after_s:g} s; add rows, or shorten duration. Times are "
                 "seconds, unless the header says otherwise, as in time [h]"
             )
-        key = "evaluation_start" if evaluation and "evaluation_start" in self._section else "start"
+        key = "evaluation_start" if evaluation and self._section.evaluation_start is not None else "start"
         label = self._section.label(key)
-        given = self._section.values.get(key, earliest)
+        given = getattr(self._section, key)
+        if given is None:
+            given = earliest
         if str(given).lower() == "random":
             return earliest, max(earliest, latest)
         bounds = given if isinstance(given, list) and len(given) == 2 else [given, given]
@@ -112,8 +118,8 @@ class Series:
     def check_gaps(self, used: Range, period_s: float) -> None:
         """Refuse missing rows within the `used` times. A table of breakpoints has no usual step, and so no gaps."""
         steps_s = self._steps_s[self._steps_s > 0]
-        if "longest_gap" in self._section:
-            longest_s = as_seconds(self._section.label("longest_gap"), self._section.values["longest_gap"])
+        if self._section.longest_gap is not None:
+            longest_s = self._section.longest_gap
         elif np.isclose(steps_s, self._usual_step_s, rtol=0.25, atol=0).mean() >= EVEN_SHARE:
             longest_s = max(GAP_STEPS * self._usual_step_s, period_s)
         else:

@@ -18,7 +18,7 @@ import numpy as np
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant import PlantFailedError, StepLimits
 from gala_mpi.plants.plant_env import FAILED, Array, PlantEnv
-from gala_mpi.plants.trial_plant import TrialEnv, open_trial_plant
+from gala_mpi.plants.trial_plant import TrialPlant
 from gala_mpi.plants.wiring import Task
 from gala_mpi.user_code import SimulatorError
 
@@ -87,7 +87,7 @@ def find_substeps(task: Task, limits: StepLimits, instance: Instance) -> int:
 
     Raises:
         NoStepError: If the plant does not converge.
-        ConfigError: If it cannot be opened.
+        ValueError: If it cannot be opened.
     """
     # An evaluation must find the same step as training.
     trial = _Trial(task, dataclasses.replace(instance, evaluation=False))
@@ -114,11 +114,11 @@ def find_substeps(task: Task, limits: StepLimits, instance: Instance) -> int:
             limit_s = max(REFINEMENT_S, REFINEMENT_FACTOR * (time.monotonic() - began_s))
         if agrees:
             return coarse
-    if not trial.plays(fine):
+    if not trial.survives(fine):
         # A plant may accept only one step. If it fails with all, the step is not the cause, which episodes will show.
-        if limits.preferred and trial.plays(limits.preferred):
+        if limits.preferred and trial.survives(limits.preferred):
             return limits.preferred
-        working = list(filter(trial.plays, counts))
+        working = list(filter(trial.survives, counts))
         if len(working) < 2:
             return working[0] if working else named
         coarse = working[max(len(working) - 3, 0)]
@@ -175,13 +175,13 @@ class _Trial:
         """Whether noise has been found. It is sought when two steps first disagree."""
         return self._calls_for_noise is not None
 
-    def plays(self, substeps: int) -> bool:
+    def survives(self, substeps: int) -> bool:
         """Tell whether the plant gets through any period."""
         return bool(self._response(substeps).episodes)
 
     def disagreement(self, coarse: int, fine: int, tolerance: float) -> str:
         """Describe how the plant differs between two numbers of steps; the empty text if it does not."""
-        if not self.plays(coarse) or not self.plays(fine):
+        if not self.survives(coarse) or not self.survives(fine):
             return "it fails at once"
         differences = self._response(coarse).distance(self._response(fine))
         if differences is None:
@@ -224,7 +224,7 @@ class _Trial:
         parameters = {name: value for name, value in task.parameters.items() if name not in file.actions}
         timing = dataclasses.replace(file.timing, period_s=step_s, periods=steps, warm_up_periods=0, substeps=1)
         rows = []
-        with contextlib.closing(open_trial_plant(task, timing, self._instance)) as plant:
+        with contextlib.closing(TrialPlant(task, timing, self._instance)) as plant:
             plant.start(parameters, inputs, np.random.default_rng(0))
             for _ in range(timing.periods):
                 if plant.advance([inputs]):
@@ -255,29 +255,31 @@ class _Trial:
             return
         # A seeded generator repeats itself unless the number of calls changes. Both runs have several extra ones, so
         # that a signal which is merely a call or two late shows no difference. Chaos needs more periods to show one.
-        differences = self._play(substeps, extra_calls=3, periods=2).distance(self._play(substeps, 4, periods=2))
+        differences = self._run(substeps, extra_calls=3, periods=2).distance(self._run(substeps, 4, periods=2))
         if differences is not None and (differences > least).any():
             self._calls_for_noise = 1
 
     def _repeat(self, substeps: int, extra_calls: int) -> Array:
         first = self._response(substeps)
-        differences = first.distance(self._play(substeps, extra_calls))
+        differences = first.distance(self._run(substeps, extra_calls))
         return np.zeros(first.values.shape[1]) if differences is None else differences
 
     def _response(self, substeps: int) -> _Response:
         if substeps not in self._responses:
-            self._responses[substeps] = self._play(substeps)
+            self._responses[substeps] = self._run(substeps)
         return self._responses[substeps]
 
-    def _play(self, substeps: int, extra_calls: int = 0, periods: float = math.inf) -> _Response:
-        """Play the trial's episodes, but no more than `periods` of them."""
+    def _run(self, substeps: int, extra_calls: int = 0, periods: float = math.inf) -> _Response:
+        """Run the trial's episodes, but no more than `periods` of them. For `extra_calls`, see `Plant.add_calls`."""
+        plant = TrialPlant(self._task, dataclasses.replace(self._task.file.timing, substeps=substeps), self._instance)
+        plant.add_calls(extra_calls)
         rows: list[list[float]] = []
         episodes: list[int] = []
         # An error may come from the step. If it does not, training meets and reports it.
-        with TrialEnv(self._task, self._instance, substeps, extra_calls) as env, contextlib.suppress(SimulatorError):
+        with PlantEnv(self._task, self._instance, substeps, plant=plant) as env, contextlib.suppress(SimulatorError):
             deadline_s = time.monotonic() + RESPONSE_S
             for episode in range(MOST_EPISODES):
-                for row in _play_episode(env, seed=episode):
+                for row in _random_episode(env, seed=episode):
                     rows.append(row)
                     episodes.append(episode)
                     if len(rows) >= periods or (len(rows) >= LEAST_PERIODS and time.monotonic() > deadline_s):
@@ -293,7 +295,7 @@ def _is_white_noise(values: Array) -> bool:
     return bool(late.std() > 0.3 * early.std() and 1 < np.mean(np.diff(values) ** 2) / values.var() < 3)
 
 
-def _play_episode(env: PlantEnv, seed: int) -> Iterator[list[float]]:
+def _random_episode(env: PlantEnv, seed: int) -> Iterator[list[float]]:
     """Take random actions, and yield the observation and reward of each period until the episode fails or ends."""
     generator = np.random.default_rng(seed)
     file = env.task.file

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from gala_mpi.plants.plant import PLANTS, plant_kind
-from gala_mpi.plants.tables import Table, nearest, wrong
+from gala_mpi.plants.sections import as_table, flatten_names, nearest, wrong
 from gala_mpi.settings import spellings
 from gala_mpi.settings.conditions import NAME, Condition
 from gala_mpi.text_files import excerpt
 
 # Whether those in each section are unseen.
-SECTIONS = {"conditions": False, "unseen_conditions": True}
+CONDITION_SECTIONS = {"conditions": False, "unseen_conditions": True}
 # Beside the plant. The policy's inputs, outputs and aim are the same in all conditions.
 CHANGEABLE = ("duration", "warm_up", "solver_step", "parameters", "random", "set_points", "series")
 # A name is in only one of these.
@@ -22,24 +22,24 @@ NAMED = (*EXCLUSIVE, "set_points")
 HELD_OUT = "evaluation_"
 
 
-def declared_conditions(top: Table) -> list[Condition]:
+def declared_conditions(top: Mapping[str, Any]) -> list[Condition]:
     """The conditions that the file names."""
-    found: dict[str, Condition] = {}
-    for title, unseen in SECTIONS.items():
-        for name, changes in top.section(title).items():
+    conditions: dict[str, Condition] = {}
+    for title, unseen in CONDITION_SECTIONS.items():
+        for name, changes in as_table(title, top.get(title, {})).items():
             if not NAME.fullmatch(name) or not isinstance(changes, dict):
                 raise wrong(f"[{title}] {excerpt(name)}", changes, f"a section named by a word, as [{title}.winter]")
-            if name in found:
+            if name in conditions:
                 raise ValueError(f"the condition {name} is both for training and unseen; rename one")
-            found[name] = Condition(name, unseen=unseen)
-    return list(found.values())
+            conditions[name] = Condition(name, unseen=unseen)
+    return list(conditions.values())
 
 
-def changed_values(top: Table, condition: Condition) -> dict[str, Any]:
+def changed_values(top: Mapping[str, Any], condition: Condition) -> dict[str, Any]:
     """The file's values in a condition: with the changes of its section, if any, and then with its own."""
-    values = copy.deepcopy(top.values)
-    values |= {title: top.named(title) for title in NAMED}
-    changes = [one for title in SECTIONS for one in _leaves(top.section(title).get(condition.name, {}))]
+    values = copy.deepcopy(dict(top))
+    values |= {title: flatten_names(title, top.get(title, {})) for title in NAMED}
+    changes = [one for title in CONDITION_SECTIONS for one in _leaves(top.get(title, {}).get(condition.name, {}))]
     for path, value in _leaves(condition.values):
         path = ".".join(path).split(".")
         # A run stores its options, and no stored file may choose code to run.
@@ -84,7 +84,7 @@ def _change(values: dict[str, Any], path: list[str], value: Any) -> None:
             values[EXCLUSIVE[title]].pop(name, None)
     elif title == "series" or title in PLANTS:
         # A path stands for the section's first key.
-        first = "file" if title == "series" else plant_kind(title).keys[0]
+        first = "file" if title == "series" else plant_kind(title).section.key_names()[0]
         section = values.get(title, {})
         section = section if isinstance(section, dict) else {first: section}
         values[title] = {_plain(key): one for key, one in section.items()}

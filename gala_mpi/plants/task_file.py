@@ -1,4 +1,4 @@
-"""The reader of task files. It checks each value by itself, and `wiring` checks the names against the plant. Local."""
+"""The reader of task files. It checks each value by itself, and `Task` checks the names against the plant."""
 
 from __future__ import annotations
 
@@ -8,17 +8,36 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.formats import check_format
-from gala_mpi.plants import series, task_conditions
 from gala_mpi.plants.formula import Formula, parse_formula
 from gala_mpi.plants.plant import PLANTS, TIME, PlantModel, Timing, Value, plant_kind
-from gala_mpi.plants.tables import ROUNDING, Table, as_number, as_range, as_seconds, is_whole, nearest, wrong
+from gala_mpi.plants.sections import (
+    ROUNDING,
+    Number,
+    PositiveSeconds,
+    Range,
+    Seconds,
+    Section,
+    as_number,
+    as_range,
+    by_name,
+    is_whole,
+    nearest,
+    one_or_several,
+    read_section,
+    respell_keys,
+    wrong,
+)
+from gala_mpi.plants.series import Series, SeriesSection
+from gala_mpi.plants.task_conditions import CONDITION_SECTIONS, changed_values, declared_conditions
 from gala_mpi.settings.conditions import Condition
-from gala_mpi.settings.files import parse_toml
 from gala_mpi.text_files import excerpt, read_text
+from gala_mpi.validation import parse_toml
 
 TASK_FORMAT = 1
 LARGEST_BYTES = 2**20
@@ -27,7 +46,53 @@ TIMES = ("period", "duration", "warm_up", "solver_step")
 SINGLE_KEYS = ("format", *TIMES, "observe", "reward", "failure_reward", "fail_when", "end_when")
 NAMED_SECTIONS = ("actions", "parameters", "random", "set_points", "max_rates")
 
-Range = tuple[float, float]
+
+def _as_formula(label: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise wrong(label, value, 'a name or a formula in quotes, such as "level - 1"')
+    return value
+
+
+def _as_parameter(label: str, value: object) -> Value:
+    if isinstance(value, list):
+        name = label.removeprefix("[parameters] ")
+        raise ValueError(f'{label} is a list; a range belongs in [random], and an element is set as "{name}[1]" = 0')
+    if isinstance(value, str):
+        return value
+    return float(value) if isinstance(value, bool) else as_number(label, value)
+
+
+def _as_set_point(label: str, value: object) -> Range:
+    if isinstance(value, list):
+        return as_range(label, value)
+    number = as_number(label, value)
+    return number, number
+
+
+def _as_rate(label: str, value: object) -> float:
+    if (rate := as_number(label, value)) <= 0:
+        raise wrong(label, value, "a change per second above 0")
+    return rate
+
+
+class TopSection(Section, frozen=True):
+    """The keys of a task file, but for those of its plant, its series and its conditions."""
+
+    period: Annotated[PositiveSeconds, "60"]
+    duration: Annotated[PositiveSeconds, "3600"]
+    observe: Annotated[list[str], one_or_several(_as_formula), '["level", "flow"]']
+    reward: Annotated[str, _as_formula, '"-abs(level - 1)"']
+    format: int = TASK_FORMAT
+    warm_up: Annotated[Seconds, msgspec.Meta(ge=0)] = 0.0
+    solver_step: PositiveSeconds | None = None
+    failure_reward: Number | None = None
+    fail_when: Annotated[str, _as_formula] | None = None
+    end_when: Annotated[str, _as_formula] | None = None
+    actions: Annotated[dict[str, Range], by_name(as_range)] = msgspec.field(default_factory=dict)
+    parameters: Annotated[dict[str, Value], by_name(_as_parameter)] = msgspec.field(default_factory=dict)
+    random: Annotated[dict[str, Range], by_name(as_range)] = msgspec.field(default_factory=dict)
+    set_points: Annotated[dict[str, Range], by_name(_as_set_point)] = msgspec.field(default_factory=dict)
+    max_rates: Annotated[dict[str, float], by_name(_as_rate)] = msgspec.field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -47,7 +112,7 @@ class TaskFile:
     parameters: dict[str, Value]
     random: dict[str, Range]
     set_points: dict[str, Range]
-    series: series.Series | None
+    series: Series | None
     conditions: list[Condition]
     max_rates: dict[str, float]
 
@@ -74,38 +139,39 @@ def about_task(path: Path) -> Iterator[None]:
 def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     """Read a task file, as it is or in a condition, and the description of its plant. Raises OSError and ValueError."""
     text = read_text(path, LARGEST_BYTES)
-    top = _top_table(text, path.absolute().parent)
-    conditions = task_conditions.declared_conditions(top)
+    folder = path.absolute().parent
+    values = _parse(text)
+    conditions = declared_conditions(values)
     if condition is not None:
-        top = Table("", task_conditions.changed_values(top, condition), _top_keys(), top.folder)
+        values = changed_values(values, condition)
+    top = read_section(TopSection, "", {key: values[key] for key in TopSection.key_names() if key in values})
     timing = _timing(top)
-    actions = {name: as_range(f"[actions] {name}", value) for name, value in top.named("actions").items()}
-    if not actions:
-        raise ValueError("it has no actions; add a section [actions] with a line such as valve = [0, 1]")
+    _check_actions(top)
     file = TaskFile(
         path=path,
         text=text,
         timing=timing,
         observe=_observed(top),
-        reward=_formula("reward", top.required("reward", '"-abs(level - 1)"')),
-        failure_reward=top.number("failure_reward"),
-        fail_when=_formula("fail_when", top.values["fail_when"]) if "fail_when" in top else None,
-        end_when=_formula("end_when", top.values["end_when"]) if "end_when" in top else None,
-        actions=actions,
-        parameters={name: _parameter(name, value) for name, value in top.named("parameters").items()},
-        random={name: as_range(f"[random] {name}", value) for name, value in top.named("random").items()},
-        set_points={name: _set_point(name, value) for name, value in top.named("set_points").items()},
-        model=_model(top, timing),
+        reward=_formula("reward", top.reward),
+        failure_reward=top.failure_reward,
+        fail_when=None if top.fail_when is None else _formula("fail_when", top.fail_when),
+        end_when=None if top.end_when is None else _formula("end_when", top.end_when),
+        actions=top.actions,
+        parameters=top.parameters,
+        random=top.random,
+        set_points=top.set_points,
+        model=_read_model(values, folder, timing),
         series=None,
         conditions=conditions,
-        max_rates={name: _max_rate(name, value, actions) for name, value in top.named("max_rates").items()},
+        max_rates=top.max_rates,
     )
     file = _with_means(file)
-    if "series" not in top:
+    if "series" not in values:
         return file
     wanted = {name for name, variable in file.model.variables.items() if variable.role == "input"}
     wanted |= {reference.name for _, formula in file.formulas for reference in formula.references}
-    return replace(file, series=series.Series(_section(top, "series", series.KEYS), wanted - {TIME}))
+    section = read_section(SeriesSection, "series", values["series"], folder)
+    return replace(file, series=Series(section, wanted - {TIME}))
 
 
 def _with_means(file: TaskFile) -> TaskFile:
@@ -120,17 +186,14 @@ def _with_means(file: TaskFile) -> TaskFile:
 
 
 def _parse(text: str) -> dict[str, Any]:
+    """Parse the file, refuse keys that stand in the wrong place, and respell those of the top level."""
     try:
-        return parse_toml(text, 'write each key once, with a value such as 0.5, "text" or [0, 1]')
+        tables = parse_toml(text, 'write each key once, with a value such as 0.5, "text" or [0, 1]')
     except ValueError as error:
         for name in (*PLANTS, "series"):
             if re.search(rf"(?m)^{name} *=", text) and re.search(rf"(?m)^\[{name}\]", text):
                 raise ValueError(f"{name} is both a key and a section; move its path into [{name}]") from error
         raise
-
-
-def _top_table(text: str, folder: Path) -> Table:
-    tables = _parse(text)
     # A later format may have keys that are unknown here.
     check_format(tables.get("format", TASK_FORMAT), TASK_FORMAT)
     if {"learner", "environment", "run", "extends"} & tables.keys():
@@ -140,100 +203,57 @@ def _top_table(text: str, folder: Path) -> Table:
             # A plant may have a parameter named period or duration.
             if title not in NAMED_SECTIONS[1:] or (key not in TIMES and key not in tables):
                 raise ValueError(f"{key} stands below [{excerpt(title)}]; move it above the first [section]")
-    return Table("", tables, _top_keys(), folder)
+    return respell_keys("", tables, [*TopSection.key_names(), "series", *PLANTS, *CONDITION_SECTIONS])
 
 
-def _top_keys() -> tuple[str, ...]:
-    return *SINGLE_KEYS, *NAMED_SECTIONS, "series", *PLANTS, *task_conditions.SECTIONS
-
-
-def _section(top: Table, title: str, keys: tuple[str, ...]) -> Table:
-    """A section, for which the value of its first key may stand."""
-    values = top.values[title]
-    return Table(title, {keys[0]: values} if isinstance(values, str) else values, keys, top.folder)
-
-
-def _model(top: Table, timing: Timing) -> PlantModel:
-    kind, section = _plant_section(top)
-    return kind(section, timing)
-
-
-def _plant_section(top: Table) -> tuple[type[PlantModel], Table]:
-    named = [name for name in PLANTS if name in top]
-    if len(named) != 1:
+def _read_model(values: dict[str, Any], folder: Path, timing: Timing) -> PlantModel:
+    names = [name for name in PLANTS if name in values]
+    if len(names) != 1:
         lines = " or ".join(f'{name} = "PATH"' for name in PLANTS)
         raise ValueError(f"it must name one plant, by a line {lines}; gala-mpi inspect PATH writes a draft")
-    kind = plant_kind(named[0])
-    return kind, _section(top, named[0], kind.keys)
+    kind = plant_kind(names[0])
+    return kind(read_section(kind.section, names[0], values[names[0]], folder), timing)
 
 
-def _timing(top: Table) -> Timing:
-    top.required("period", "60")
-    top.required("duration", "3600")
-    seconds = {key: as_seconds(key, top.values[key]) for key in TIMES if key in top}
-    for key, value in seconds.items():
-        if value < 0 or (value == 0 and key != "warm_up"):
-            raise wrong(key, top.values[key], "a time above 0")
-    period_s = seconds["period"]
+def _timing(top: TopSection) -> Timing:
     counts = {
-        "duration": seconds["duration"] / period_s,
-        "warm_up": seconds.get("warm_up", 0.0) / period_s,
-        "solver_step": period_s / seconds.get("solver_step", period_s),
+        "duration": top.duration / top.period,
+        "warm_up": top.warm_up / top.period,
+        "solver_step": top.period / (top.solver_step or top.period),
     }
     for key, count in counts.items():
         if count > MOST_STEPS[key]:
             raise ValueError(f"{key} and period make more than {MOST_STEPS[key]:,} steps; check their units")
     for key in ("duration", "warm_up"):
         if not is_whole(counts[key]):
-            example = math.ceil(counts[key]) * period_s
-            raise wrong(key, top.values[key], f"a multiple of the period, such as {example:.12g}")
+            example = math.ceil(counts[key]) * top.period
+            raise wrong(key, getattr(top, key), f"a multiple of the period, such as {example:.12g}")
     substeps = math.ceil(counts["solver_step"] * (1 - ROUNDING))
-    return Timing(period_s, round(counts["duration"]), round(counts["warm_up"]), max(substeps, 1))
+    return Timing(top.period, round(counts["duration"]), round(counts["warm_up"]), max(substeps, 1))
 
 
-def _formula(key: str, text: object) -> Formula:
-    if not isinstance(text, str):
-        raise wrong(key, text, 'a name or a formula in quotes, such as "level - 1"')
+def _check_actions(top: TopSection) -> None:
+    if not top.actions:
+        raise ValueError("it has no actions; add a section [actions] with a line such as valve = [0, 1]")
+    for name in top.max_rates:
+        if name not in top.actions:
+            raise ValueError(f"[max_rates] {excerpt(name)} is not in [actions]; {nearest(name, top.actions)}")
+
+
+def _formula(key: str, text: str) -> Formula:
     try:
         return parse_formula(text)
     except ValueError as error:
         raise ValueError(f"{key} {excerpt(text)!r}: {error}") from error
 
 
-def _observed(top: Table) -> tuple[Formula, ...]:
-    given = top.required("observe", '["level", "flow"]')
-    formulas = tuple(_formula("observe", text) for text in (given if isinstance(given, list) else [given]))
-    if not formulas:
-        raise wrong("observe", given, 'a list of signals, such as ["level", "flow"]')
-    seen = set()
-    for formula in formulas:
-        if formula.text in seen:
+def _observed(top: TopSection) -> tuple[Formula, ...]:
+    if not top.observe:
+        raise wrong("observe", top.observe, 'a list of signals, such as ["level", "flow"]')
+    formulas: dict[str, Formula] = msgspec.field(default_factory=dict)
+    for text in top.observe:
+        formula = _formula("observe", text)
+        if formula.text in formulas:
             raise ValueError(f"observe has {excerpt(formula.text)!r} twice; keep one")
-        seen.add(formula.text)
-    return formulas
-
-
-def _parameter(name: str, value: Any) -> Value:
-    if isinstance(value, list):
-        raise ValueError(
-            f'[parameters] {name} is a list; a range belongs in [random], and an element is set as "{name}[1]" = 0'
-        )
-    if isinstance(value, str):
-        return value
-    return float(value) if isinstance(value, bool) else as_number(f"[parameters] {name}", value)
-
-
-def _max_rate(name: str, value: Any, actions: dict[str, Range]) -> float:
-    label = f"[max_rates] {excerpt(name)}"
-    if name not in actions:
-        raise ValueError(f"{label} is not in [actions]; {nearest(name, actions)}")
-    if (rate := as_number(label, value)) <= 0:
-        raise wrong(label, value, "a change per second above 0")
-    return rate
-
-
-def _set_point(name: str, value: Any) -> Range:
-    if isinstance(value, list):
-        return as_range(f"[set_points] {name}", value)
-    number = as_number(f"[set_points] {name}", value)
-    return number, number
+        formulas[formula.text] = formula
+    return tuple(formulas.values())

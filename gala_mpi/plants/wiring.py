@@ -18,10 +18,11 @@ from pathlib import Path
 
 import numpy as np
 
+from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.formula import Reference
-from gala_mpi.plants.plant import TIME, Value, Variable
+from gala_mpi.plants.plant import TIME, Plant, Timing, Value, Variable
+from gala_mpi.plants.sections import as_number, as_seconds, is_whole, nearest, wrong
 from gala_mpi.plants.series import Series, without
-from gala_mpi.plants.tables import as_number, as_seconds, is_whole, nearest, wrong
 from gala_mpi.plants.task_file import MOST_STEPS, TaskFile, about_task, read_task_file
 from gala_mpi.settings.conditions import Condition
 from gala_mpi.signals import Signal, Signals
@@ -110,6 +111,10 @@ class Task:
         task.file = dataclasses.replace(self.file, timing=timing)
         task._check_series_length()
         return task
+
+    def open(self, timing: Timing, instance: Instance) -> Plant:
+        """Open a simulator whose inputs are the actions and then the `driven` ones. Raises ValueError and OSError."""
+        return self.file.model.open([*self.file.actions, *self.driven], self.outputs, timing, instance)
 
     def _check_series_length(self) -> None:
         if self.file.series:

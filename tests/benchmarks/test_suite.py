@@ -14,6 +14,8 @@ from conftest import ROOT, wait_while_running
 from filelock import FileLock
 from harness.launch import clean_environment
 
+from gala_mpi.cli.main import parse_options
+
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     from suite.__main__ import main
@@ -106,17 +108,12 @@ def test_a_list_has_exactly_the_published_runs(name):
     assert sorted(run.key for run in stored) == sorted(run.key for run in read_list(name))
 
 
-def test_the_lists_name_settings_and_constants_that_exist():
-    from suite.ablation import CONSTANTS, overridden
-
-    from gala_mpi.cli.main import parse_options
-
+def test_the_lists_name_settings_that_exist():
     settings = {}
     for run in (run for name in list_names() for run in read_list(name) if run.player == OURS):
         settings |= run.settings
-    with overridden(settings.pop(CONSTANTS)):
-        flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in settings.items()]
-        assert parse_options("train", [flag.replace("_", "-") for flag in flags])
+    flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in settings.items()]
+    assert parse_options("train", [flag.replace("_", "-") for flag in flags])
 
 
 def test_only_missing_runs_are_planned(in_process, tmp_path):

@@ -160,7 +160,7 @@ def test_what_cannot_run_here_is_explained(tmp_path, monkeypatch):
 @versions
 def test_the_draft_has_the_real_names_and_runs_once_it_has_a_reward(version):
     write_fmu("tank.fmu", version)
-    draft = inspect.report(["tank.fmu"])
+    draft = inspect.draft_task(Path("tank.fmu"))
     assert "inflow = [-100, 100]  # [m/s] From the pump" in draft
     assert "# gear = [LOW, HIGH]" in draft
     Path("task.toml").write_text(draft)
@@ -175,16 +175,16 @@ def test_the_draft_has_the_real_names_and_runs_once_it_has_a_reward(version):
 
 def test_inspect_refuses_what_is_no_plant():
     Path("notes.txt").touch()
-    for args, phrase in ([], "usage"), (["gone.fmu"], "No such file"), (["notes.txt"], ".fmu file"):
+    for name, phrase in ("gone.fmu", "No such file"), ("notes.txt", ".fmu file"):
         with pytest.raises(UsageError, match=phrase):
-            inspect.report(args)
+            inspect.draft_task(Path(name))
 
 
 def test_openmodelicas_copies_of_outputs_are_not_offered(monkeypatch):
     copy = ("_D_outputAlias_tank_level", "Real", 'causality="output"', "")
     monkeypatch.setattr(tank_fmu, "VARIABLES", [*tank_fmu.VARIABLES, copy])
     write_fmu("tank.fmu")
-    draft = inspect.report(["tank.fmu"])
+    draft = inspect.draft_task(Path("tank.fmu"))
     assert '"level",' in draft and "outputAlias" not in draft
     with pytest.raises(ConfigError, match="no signal tank_level; did you mean") as refusal:
         load_task(write_task(Path(), observe='["tank_level"]'))
@@ -196,4 +196,4 @@ def test_a_copy_that_sets_the_start_of_an_output_says_so(monkeypatch):
     copy = ("_D_outputAlias_level", "Real", 'initial="exact"', 'start="0"')
     monkeypatch.setattr(tank_fmu, "VARIABLES", [*tank_fmu.VARIABLES, copy])
     write_fmu("tank.fmu")
-    assert "# _D_outputAlias_level = 0  # the start value of level" in inspect.report(["tank.fmu"])
+    assert "# _D_outputAlias_level = 0  # the start value of level" in inspect.draft_task(Path("tank.fmu"))

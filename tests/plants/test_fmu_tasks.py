@@ -214,7 +214,7 @@ def test_a_refinement_that_takes_too_long_says_what_to_do(monkeypatch):
 
 def test_the_draft_fits_a_fixed_step():
     write_probe(flags="", step_size=0.3)
-    draft = inspect.report(["probe.fmu"])
+    draft = inspect.draft_task(Path("probe.fmu"))
     assert "period = 0.9 " in draft
     assert "solver_step" not in draft
 
@@ -279,7 +279,7 @@ def test_an_alias_is_no_second_variable():
         '<Alias name="pump.speed"/></Float64>'
         '<Float64 name="flow" valueReference="2" causality="output"><Alias name="pump.flow"/></Float64>'
     )
-    draft = inspect.report(["loop.fmu"])
+    draft = inspect.draft_task(Path("loop.fmu"))
     assert "speed = [0, 1]" in draft
     assert "pump." not in draft
     Path("task.toml").write_text(
@@ -293,7 +293,7 @@ def test_an_alias_is_no_second_variable():
 def test_an_fmu_with_clocks_is_refused():
     write_description('<Clock name="tick" valueReference="1" causality="input" intervalVariability="constant"/>')
     with pytest.raises(UsageError, match="has clocks, such as tick"):
-        inspect.report(["loop.fmu"])
+        inspect.draft_task(Path("loop.fmu"))
 
 
 @pytest.mark.extended

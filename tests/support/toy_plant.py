@@ -1,12 +1,14 @@
 """A kind of plant in Python, with which task files are tested apart from any simulator."""
 
 import time
+from pathlib import Path
 
 import pytest
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant import PLANTS, Plant, PlantFailedError, PlantModel, Variable
 from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.plants.sections import ExistingPath, Section
 from gala_mpi.plants.task_file import about_task, read_task_file
 from gala_mpi.plants.wiring import Task
 
@@ -50,8 +52,12 @@ class Tank(Plant):
         self.values = None
 
 
+class TankSection(Section, frozen=True):
+    folder: ExistingPath
+
+
 class TankModel(PlantModel):
-    keys = ("folder",)
+    section = TankSection
     variables = {  # noqa: RUF012
         "inflow": Variable("input", "m/s", low=-10, high=10),
         "outflow": Variable("input", "m/s"),
@@ -62,7 +68,7 @@ class TankModel(PlantModel):
     }
 
     def __init__(self, section, timing):
-        self.path = section.path("folder", '"."')
+        self.path = Path(section.folder)
 
     def digest(self):
         return "tank"

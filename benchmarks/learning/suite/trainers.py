@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import gymnasium
 import numpy as np
@@ -31,6 +32,7 @@ from slow_pendulum import MEAN_S, SIGMA, Slow
 
 import gala_mpi
 from gala_mpi.exit_codes import EXIT_STOPPED
+from gala_mpi.train.control import stopping
 from suite import judges
 from suite.ablation import CONSTANTS, overridden
 from suite.jobs import PLAN, POSITION, STOP, without_results, work_folder
@@ -192,7 +194,12 @@ def train_ours(run: Run, folders: Folders) -> Run:
     curve = judges.Curve(run, folders.built)
     if run.procedure.goal is not None or run.procedure.points > 1:
         keywords["callbacks"] = [curve]
-    with overridden(run.settings.get(CONSTANTS, {})), slow_mixes(task.mix_delay_s):
+    with contextlib.ExitStack() as changes:
+        changes.enter_context(overridden(run.settings.get(CONSTANTS, {})))
+        changes.enter_context(slow_mixes(task.mix_delay_s))
+        if run.procedure.preempt_steps:
+            # The rollout of a quick simulator would be finished after a signal, unlike that of a real solver.
+            changes.enter_context(mock.patch.object(stopping, "LONG_UPDATE_S", 0.0))
         result, starts = train_to_end(run, out, keywords, folders)
     run = replace(run, steps=result.total_steps, processor_s=COMM_WORLD.allreduce(processor_s() - began_s))
     if COMM_WORLD.rank:

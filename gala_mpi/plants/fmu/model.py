@@ -6,6 +6,9 @@ import importlib
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.files import first_line
@@ -13,27 +16,34 @@ from gala_mpi.plants.fmu.archive import CO_SIMULATION, MODEL_EXCHANGE, Archive
 from gala_mpi.plants.fmu.draft import draft_task
 from gala_mpi.plants.fmu.simulation import FmuPlant, Options
 from gala_mpi.plants.plant import Plant, PlantModel, StepLimits, Timing
-from gala_mpi.plants.tables import Table, as_seconds, is_whole, wrong
+from gala_mpi.plants.sections import ExistingPath, Number, PositiveSeconds, Section, is_whole, wrong
 from gala_mpi.plants.task_file import MOST_STEPS
+
+
+class FmuSection(Section, frozen=True):
+    """The section [fmu]."""
+
+    file: Annotated[ExistingPath, '"Plant.fmu"']
+    interface: Literal["co-simulation", "model-exchange"] | None = None
+    tolerance: Annotated[Number, msgspec.Meta(gt=0, lt=1)] | None = None
+    fixed_step: PositiveSeconds | None = None
+    new_episode: Any = None
+    """Stored task files may have this key, which changes no result."""
 
 
 class FmuModel(PlantModel):
     """An FMU of FMI 2 or 3. Co-simulation is preferred where it offers both interfaces."""
 
-    # Stored task files may have new_episode, which changes no result.
-    keys = ("file", "interface", "tolerance", "fixed_step", "new_episode")
+    section = FmuSection
 
-    def __init__(self, section: Table, timing: Timing) -> None:
-        archive = Archive(section.path("file", '"Plant.fmu"'))
-        interface = section.choice("interface", (CO_SIMULATION, MODEL_EXCHANGE)) or next(iter(archive.interfaces))
+    def __init__(self, section: FmuSection, timing: Timing) -> None:
+        archive = Archive(Path(section.file))
+        interface = section.interface or next(iter(archive.interfaces))
         if interface not in archive.interfaces:
             raise ValueError(f"{archive.path.name} does not offer {interface}; delete the key interface")
         archive.check_platform(interface)
-        tolerance = section.number("tolerance")
-        if tolerance is not None and not 0 < tolerance < 1:
-            raise wrong(section.label("tolerance"), tolerance, "between 0 and 1, such as 1e-6")
         self._archive = archive
-        self._options = Options(interface, tolerance or archive.experiment("tolerance"))
+        self._options = Options(interface, section.tolerance or archive.experiment("tolerance"))
         self.path = archive.path
         self.variables = archive.variables
         self.one_per_process = archive.interfaces[interface].canBeInstantiatedOnlyOncePerProcess
@@ -57,7 +67,7 @@ class FmuModel(PlantModel):
         return None
 
 
-def _step_limits(archive: Archive, interface: str, section: Table, timing: Timing) -> StepLimits:
+def _step_limits(archive: Archive, interface: str, section: FmuSection, timing: Timing) -> StepLimits:
     """Combine the key fixed_step with what the FMU declares. Raises ValueError if the period does not fit them."""
 
     def count_steps(step_s: float) -> int | None:
@@ -75,11 +85,8 @@ def _step_limits(archive: Archive, interface: str, section: Table, timing: Timin
     declares = f"{archive.path.name} takes"
     internal_s = archive.internal_step_s() if interface == CO_SIMULATION else None
     most = require_steps(internal_s, declares) if internal_s else None
-    if "fixed_step" in section:
+    if step_s := section.fixed_step:
         label = section.label("fixed_step")
-        step_s = as_seconds(label, section.values["fixed_step"])
-        if step_s <= 0:
-            raise wrong(label, step_s, "a time above 0")
         fixed = require_steps(step_s, f"{label} asks for")
         if most and most % fixed:
             raise wrong(label, step_s, f"a multiple of the FMU's internal step, {internal_s:g} s")

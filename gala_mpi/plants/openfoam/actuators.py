@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Annotated, Any, Literal
 
 import numpy as np
 
@@ -16,18 +17,45 @@ from gala_mpi.plants.openfoam.foam_file import Array, Dictionary, Place, field_v
 from gala_mpi.plants.openfoam.mesh import Faces, Patch, box_text
 from gala_mpi.plants.openfoam.rotation import Frame, Rotation, find_frames, read_rotation
 from gala_mpi.plants.plant import Variable
-from gala_mpi.plants.tables import Table, as_vector, nearest, wrong
+from gala_mpi.plants.sections import Number, Section, Text, Vector, as_vector, nearest, read_section, wrong
 from gala_mpi.text_files import excerpt
 
 KEYS_OF_TYPES = {"blowing": ("factor", "direction"), "rotation": ("factor", "origin", "axis"), "value": ()}
-COMMON_KEYS = ("type", "patch", "field", "box")
-KEYS = (*COMMON_KEYS, "factor", "direction", "origin", "axis")
 # Any other condition would change the flow when it is replaced by fixed values, even without an action.
 FIXED_CONDITIONS = ("noSlip", "fixedValue", "rotatingWallVelocity", "surfaceNormalFixedValue")
 # These set no values of their own, so that an MRF zone can give them its velocity.
 CARRIED_CONDITIONS = ("noSlip", "fixedValue")
 # These pay no heed to an entry `value`.
 COMPUTED_AT_START = ("noSlip", "surfaceNormalFixedValue")
+
+
+def _as_direction(label: str, value: object) -> list[float]:
+    vector = as_vector(label, value)
+    if not any(vector):
+        raise wrong(label, value, "a direction, such as [0, 0, 1]")
+    return [part / math.hypot(*vector) for part in vector]
+
+
+def _as_corners(label: str, value: object) -> list[tuple[float, ...]]:
+    if not isinstance(value, list) or len(value) != 2:
+        raise wrong(label, value, "two corners, such as [[0, 0, 0], [1, 1, 1]]")
+    return [as_vector(label, corner) for corner in value]
+
+
+UnitVector = Annotated[list[float], _as_direction, "[0, 0, 1]"]
+
+
+class ActuatorSection(Section, frozen=True):
+    """One part of an actuator of [openfoam.actuators]. `KEYS_OF_TYPES` says which types take the last four keys."""
+
+    type: Annotated[Literal["blowing", "rotation", "value"], '"blowing"']
+    patch: Annotated[Text, '"wall"']
+    field: Annotated[Text, '"T"'] | None = None
+    box: Annotated[list[Vector], _as_corners] | None = None
+    factor: Number | None = None
+    direction: UnitVector | None = None
+    origin: Annotated[Vector, "[0, 0, 0]"] | None = None
+    axis: UnitVector | None = None
 
 
 @dataclass
@@ -61,12 +89,12 @@ class Boundary:
 class Actuators:
     """What the actuators do to one `snapshot`. Each has one or more `parts`, which it moves together."""
 
-    def __init__(self, parts: Mapping[str, list[Table]], snapshot: Snapshot) -> None:
+    def __init__(self, parts: Mapping[str, list[ActuatorSection]], snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._boundaries: dict[tuple[str, str], Boundary] = {}
         self.variables: dict[str, Variable] = {}
-        for name, tables in parts.items():
-            variables = [self._add(name, table) for table in tables]
+        for name, sections in parts.items():
+            variables = [self._add(name, section) for section in sections]
             if len({variable.unit for variable in variables}) > 1:
                 raise ValueError(f"the parts of the actuator {name} differ in their units; make several actuators")
             self.variables[name] = variables[0]
@@ -74,29 +102,28 @@ class Actuators:
         for boundary in self.boundaries:
             _check_sides(boundary)
 
-    def _add(self, name: str, table: Table) -> Variable:
-        table.required("type", '"blowing"')
-        kind = str(table.choice("type", KEYS_OF_TYPES))
-        for key in table.values.keys() - {*COMMON_KEYS, *KEYS_OF_TYPES[kind]}:
-            raise ValueError(f"{table.label(key)} has no meaning for the type {kind}; delete it")
-        patch = self._patch(table)
+    def _add(self, name: str, section: ActuatorSection) -> Variable:
+        kind = section.type
+        for key in ("factor", "direction", "origin", "axis"):
+            if getattr(section, key) is not None and key not in KEYS_OF_TYPES[kind]:
+                raise ValueError(f"{section.label(key)} has no meaning for the type {kind}; delete it")
+        patch = self._patch(section)
         faces = self._snapshot.mesh.faces(patch)
-        chosen = _within_box(table, faces)
+        chosen = _within_box(section, faces)
         if kind == "value":
-            return self._add_value(name, table, patch, chosen)
-        field_name = table.text("field", '"U"') if "field" in table else "U"
-        self._check_class(table, field_name, "volVectorField")
-        boundary = self._boundary(table, patch, field_name, is_replaced=False)
-        shape = _blowing(table, faces) if kind == "blowing" else _rotation(table, faces)
-        factor = table.number("factor")
-        shape = (1.0 if factor is None else factor) * shape * chosen[:, None]
+            return self._add_value(name, section, patch, chosen)
+        field_name = section.field or "U"
+        self._check_class(section, field_name, "volVectorField")
+        boundary = self._boundary(section, patch, field_name, is_replaced=False)
+        shape = _blowing(section, faces) if kind == "blowing" else _rotation(section, faces)
+        shape = (1.0 if section.factor is None else section.factor) * shape * chosen[:, None]
         boundary.shapes[name] = boundary.shapes.get(name, 0) + shape
         return Variable("input", "m/s" if kind == "blowing" else "rad/s")
 
-    def _add_value(self, name: str, table: Table, patch: Patch, chosen: Array) -> Variable:
-        field_name = table.text("field", '"T"')
-        self._check_class(table, field_name, "volScalarField")
-        boundary = self._boundary(table, patch, field_name, is_replaced=bool(chosen.all()))
+    def _add_value(self, name: str, section: ActuatorSection, patch: Patch, chosen: Array) -> Variable:
+        field_name = section.require("field")
+        self._check_class(section, field_name, "volScalarField")
+        boundary = self._boundary(section, patch, field_name, is_replaced=bool(chosen.all()))
         for other, shape in boundary.shapes.items():
             if shape[chosen].any():
                 raise ValueError(f"{other} and {name} set {field_name} on the same faces; give each a box of its own")
@@ -105,19 +132,19 @@ class Actuators:
         boundary.shapes[name] = boundary.shapes.get(name, 0) + chosen[:, None].astype(float)
         return Variable("input", self._snapshot.unit(field_name), start=start)
 
-    def _patch(self, table: Table) -> Patch:
-        name = table.text("patch", '"wall"')
+    def _patch(self, section: ActuatorSection) -> Patch:
+        name = section.patch
         patches = {key: patch for key, patch in self._snapshot.mesh.patches.items() if patch.can_be_set}
         if name not in patches:
-            raise ValueError(f"{table.label('patch')}: no patch {excerpt(name)} can be set; {nearest(name, patches)}")
+            raise ValueError(f"{section.label('patch')}: no patch {excerpt(name)} can be set; {nearest(name, patches)}")
         return patches[name]
 
-    def _check_class(self, table: Table, field_name: str, expected: str) -> None:
+    def _check_class(self, section: ActuatorSection, field_name: str, expected: str) -> None:
         found = word(self._snapshot.field(field_name)["FoamFile"], "class")
         if found != expected:
-            raise ValueError(f"{table.label('field')}: {field_name} is a {found}; this type needs a {expected}")
+            raise ValueError(f"{section.label('field')}: {field_name} is a {found}; this type needs a {expected}")
 
-    def _boundary(self, table: Table, patch: Patch, field_name: str, *, is_replaced: bool) -> Boundary:
+    def _boundary(self, section: ActuatorSection, patch: Patch, field_name: str, *, is_replaced: bool) -> Boundary:
         """The boundary, at first with the snapshot's values. Unless all are replaced, they must be fixed ones."""
         if (patch.name, field_name) in self._boundaries:
             return self._boundaries[patch.name, field_name]
@@ -125,7 +152,7 @@ class Actuators:
         kind = word(condition, "type")
         if kind not in FIXED_CONDITIONS and not is_replaced:
             raise ValueError(
-                f"{table.label('patch')}: {field_name} on {patch.name} is {kind}, which fixed values cannot stand in "
+                f"{section.label('patch')}: {field_name} on {patch.name} is {kind}, which fixed values cannot stand in "
                 "for; make it fixedValue in the snapshot, or give the actuator a patch of its own"
             )
         faces = self._snapshot.mesh.faces(patch)
@@ -151,8 +178,8 @@ class Actuators:
         for frame in frames:
             if kind not in CARRIED_CONDITIONS:
                 raise ValueError(
-                    f"{table.label('patch')}: {patch.name} is {kind}, but also rotates with the MRF zone {frame.name}; "
-                    "make it noSlip, or add it to that zone's nonRotatingPatches"
+                    f"{section.label('patch')}: {patch.name} is {kind}, but also rotates with the MRF zone "
+                    f"{frame.name}; make it noSlip, or add it to that zone's nonRotatingPatches"
                 )
             base = np.where(frame.carries[:, None], frame.rotation.velocity(faces), base)
             sources |= sources_of(frame.entries)
@@ -171,18 +198,15 @@ class Actuators:
         return boundary
 
 
-def actuator_parts(section: Table) -> dict[str, list[Table]]:
-    """The tables of each actuator, which has one or a list of them."""
+def read_actuators(tables: Mapping[str, Any]) -> dict[str, list[ActuatorSection]]:
+    """Read the parts of each actuator of [openfoam.actuators], which has one table or a list of them."""
     parts = {}
-    for name, given in section.section("actuators").items():
-        title = f"{section.title}.actuators.{name}"
-        tables = given if isinstance(given, list) and given else [given]
-        parts[name] = [Table(title, values, KEYS, section.folder) for values in tables]
+    for name, given in tables.items():
+        several = given if isinstance(given, list) and given else [given]
+        parts[name] = [read_section(ActuatorSection, f"openfoam.actuators.{name}", one) for one in several]
     if not parts:
         example = 'jet = { type = "blowing", patch = "NAME" }'
-        raise ValueError(
-            f"it has no actuators; add a section [{section.title}.actuators] with a line such as {example}"
-        )
+        raise ValueError(f"it has no actuators; add a section [openfoam.actuators] with a line such as {example}")
     return parts
 
 
@@ -216,32 +240,22 @@ def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
     return field_values(condition, "value")
 
 
-def _within_box(table: Table, faces: Faces) -> Array:
+def _within_box(section: ActuatorSection, faces: Faces) -> Array:
     """Whether each face's centre lies between two corners."""
-    if "box" not in table:
+    if section.box is None:
         return np.ones(len(faces.centres), bool)
-    given = table.values["box"]
-    if not isinstance(given, list) or len(given) != 2:
-        raise wrong(table.label("box"), given, "two corners, such as [[0, 0, 0], [1, 1, 1]]")
-    low, high = np.sort([as_vector(table.label("box"), corner) for corner in given], axis=0)
+    low, high = np.sort(section.box, axis=0)
     chosen: Array = ((low <= faces.centres) & (faces.centres <= high)).all(axis=1)
     if not chosen.any():
-        raise ValueError(f"{table.label('box')} holds no face's centre; they lie within {box_text(faces.centres)}")
+        raise ValueError(f"{section.label('box')} holds no face's centre; they lie within {box_text(faces.centres)}")
     return chosen
 
 
-def _direction(table: Table, key: str) -> Array:
-    vector = np.array(table.vector(key, "[0, 0, 1]"))
-    if not vector.any():
-        raise wrong(table.label(key), table.values[key], "a direction, such as [0, 0, 1]")
-    return vector / math.hypot(*vector)
+def _blowing(section: ActuatorSection, faces: Faces) -> Array:
+    """Return the velocity at 1 m/s."""
+    return faces.normals if section.direction is None else np.array([section.direction])
 
 
-def _blowing(table: Table, faces: Faces) -> Array:
-    """The velocity at 1 m/s."""
-    return _direction(table, "direction")[None] if "direction" in table else faces.normals
-
-
-def _rotation(table: Table, faces: Faces) -> Array:
-    axis = _direction(table, "axis")
-    return Rotation(np.array(table.vector("origin", "[0, 0, 0]")), axis).sliding_velocity(faces)
+def _rotation(section: ActuatorSection, faces: Faces) -> Array:
+    axis = np.array(section.require("axis"))
+    return Rotation(np.array(section.require("origin")), axis).sliding_velocity(faces)

@@ -20,7 +20,7 @@ from gala_mpi.plants.openfoam.foam_file import (
     words,
 )
 from gala_mpi.plants.openfoam.mesh import CONSTRAINED, Mesh, Patch
-from gala_mpi.plants.tables import NUMBER, nearest
+from gala_mpi.plants.sections import NUMBER, nearest
 from gala_mpi.text_files import excerpt
 
 BASE_UNITS = ("kg", "m", "s", "K", "mol", "A", "cd")

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gala_mpi.plants.openfoam.sensors import COMPONENTS, Sensor
-from gala_mpi.plants.tables import nearest
+from gala_mpi.plants.sections import nearest
 from gala_mpi.text_files import excerpt
 
 # A number or a word, or several of them in parentheses.

@@ -10,7 +10,7 @@ from gala_mpi.plants.openfoam.foam_file import Dictionary, is_on, number, word
 from gala_mpi.plants.openfoam.functions import Functions, each_period, redirections
 from gala_mpi.plants.openfoam.sensors import Sensor
 from gala_mpi.plants.plant import Timing
-from gala_mpi.plants.tables import ROUNDING
+from gala_mpi.plants.sections import ROUNDING
 
 DIGITS = 12
 # The function objects that write into the gate's pipes, and the field that names their files.

@@ -8,15 +8,15 @@ import tomllib
 from collections.abc import Iterator
 
 from gala_mpi.plants.drafts import as_key, joined, quoted
-from gala_mpi.plants.openfoam.actuators import FIXED_CONDITIONS, KEYS, Actuators
+from gala_mpi.plants.openfoam.actuators import FIXED_CONDITIONS, Actuators, ActuatorSection
 from gala_mpi.plants.openfoam.case import Case, Snapshot, time_folders, time_step_s
 from gala_mpi.plants.openfoam.columns import head_of
-from gala_mpi.plants.openfoam.entries import ENTRY_KEYS, read_entry
+from gala_mpi.plants.openfoam.entries import EntrySection, read_entry
 from gala_mpi.plants.openfoam.foam_file import Dictionary, number, word
 from gala_mpi.plants.openfoam.mesh import Patch, box_text, point_text
 from gala_mpi.plants.openfoam.rotation import find_axis
 from gala_mpi.plants.openfoam.versions import check_case
-from gala_mpi.plants.tables import Table
+from gala_mpi.plants.sections import read_section
 from gala_mpi.plants.task_file import TASK_FORMAT
 
 STEPS_IN_PERIOD = 10
@@ -141,8 +141,8 @@ def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> It
             offers["spin"] = f'type = "rotation", {place}, {axis}'
     for suffix, keys in offers.items():
         with contextlib.suppress(ValueError):
-            table = Table("", tomllib.loads(f"offer = {{ {keys} }}")["offer"], KEYS, snapshot.case.path)
-            unit = Actuators({suffix: [table]}, snapshot).variables[suffix].unit
+            section = read_section(ActuatorSection, "", tomllib.loads(f"offer = {{ {keys} }}")["offer"])
+            unit = Actuators({suffix: [section]}, snapshot).variables[suffix].unit
             yield f"# {_name(patch.name, suffix)} = {{ {keys} }}{_unit(unit)}"
 
 
@@ -162,7 +162,7 @@ def _entries(case: Case) -> Iterator[str]:
     yield "[openfoam.entries]  # numbers in the case's dictionaries, for [parameters] and [random]"
     for key in case.entries_if_readable(PROPERTIES):
         with contextlib.suppress(ValueError):
-            variable = read_entry(Table("", {"file": PROPERTIES, "entry": key}, ENTRY_KEYS, case.path), case).variable
+            variable = read_entry(read_section(EntrySection, "", {"file": PROPERTIES, "entry": key}), case).variable
             line = f"{_name(key)} = {{ file = {quoted(PROPERTIES)}, entry = {quoted(key)} }}"
             yield f"# {line}  # {variable.start:g} {variable.unit}".rstrip()
 

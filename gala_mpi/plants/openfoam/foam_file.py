@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.plants.tables import NUMBER
+from gala_mpi.plants.sections import NUMBER
 
 Array = npt.NDArray[Any]
 # A value is a Dictionary or `Tokens`.

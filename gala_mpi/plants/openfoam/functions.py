@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from gala_mpi.plants.openfoam.foam_file import Dictionary, dictionaries, is_on, listed_words, number, word
 from gala_mpi.plants.openfoam.sensors import Sensor
-from gala_mpi.plants.tables import nearest
+from gala_mpi.plants.sections import nearest
 
 # These types only compute fields or values, which a sensor or another function may read.
 DERIVING = frozenset(

@@ -9,9 +9,12 @@ import shlex
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.plants.openfoam.actuators import Actuators, actuator_parts
+from gala_mpi.plants.openfoam.actuators import Actuators, read_actuators
 from gala_mpi.plants.openfoam.case import Case, Snapshot, files_below
 from gala_mpi.plants.openfoam.case_copy import LATEST_START_PERIODS
 from gala_mpi.plants.openfoam.draft import draft_task
@@ -23,35 +26,48 @@ from gala_mpi.plants.openfoam.simulation import Coupling, FoamPlant, Start
 from gala_mpi.plants.openfoam.verification import compare_with_case
 from gala_mpi.plants.openfoam.versions import check_case
 from gala_mpi.plants.plant import TIME, Plant, PlantModel, Timing, Variable
-from gala_mpi.plants.tables import Table, as_number, wrong
+from gala_mpi.plants.sections import ExistingPath, Section, Text, as_number, one_or_several, wrong
 
 # Each period of an episode needs a link in the copy of the case.
 MOST_PERIODS = 100_000
 LAUNCHERS = ("mpirun", "mpiexec")
+EXAMPLE_COMMAND = '"mpirun -n 4 pimpleFoam -parallel"'
+
+
+class FoamSection(Section, frozen=True):
+    """The section [openfoam]. Each of its own sections has a table for each name."""
+
+    case: Annotated[ExistingPath, '"flow"']
+    snapshots: Annotated[tuple[float, ...], one_or_several(as_number)] = ()
+    evaluation_snapshots: Annotated[tuple[float, ...], one_or_several(as_number)] = ()
+    command: Annotated[Text, EXAMPLE_COMMAND] = ""
+    sensors: dict[str, Any] = msgspec.field(default_factory=dict)
+    actuators: dict[str, Any] = msgspec.field(default_factory=dict)
+    entries: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class FoamModel(PlantModel):
     """An OpenFOAM case with one region. Its variables are the sensors, actuators and entries that the task declares."""
 
-    keys = ("case", "snapshots", "evaluation_snapshots", "command", "sensors", "actuators", "entries")
+    section = FoamSection
     # A simulator waits for its solver, so those of one process would take turns.
     one_per_process = True
     occupies_cores = True
     ramps_inputs = True
     can_record = True
 
-    def __init__(self, section: Table, timing: Timing) -> None:
-        case = Case(section.path("case", '"flow"'))
+    def __init__(self, section: FoamSection, timing: Timing) -> None:
+        case = Case(Path(section.case))
         command = _command(section)
         check_case(case.controls, command)
-        snapshots = _snapshots(section, "snapshots", case) or [case.latest()]
-        held_out = _snapshots(section, "evaluation_snapshots", case)
+        snapshots = [case.snapshot(time_s) for time_s in section.snapshots] or [case.latest()]
+        held_out = [case.snapshot(time_s) for time_s in section.evaluation_snapshots]
         _check_times(timing, [*snapshots, *held_out])
-        parts = actuator_parts(section)
+        parts = read_actuators(section.actuators)
         actuators = [Actuators(parts, snapshot) for snapshot in (*snapshots, *held_out)]
         starts = tuple(map(Start, (*snapshots, *held_out), (one.boundaries for one in actuators)))
-        sensors = read_sensors(section, snapshots[0])
-        entries = read_entries(section, case, [boundary for start in starts for boundary in start.boundaries])
+        sensors = read_sensors(section.sensors, snapshots[0])
+        entries = read_entries(section.entries, case, [boundary for start in starts for boundary in start.boundaries])
         self.means = {name: sensor.mean_name for name, sensor in sensors.items() if sensor.point is None}
         for name, count in Counter([*parts, *sensors, *self.means.values(), *entries, TIME]).items():
             if count > 1:
@@ -93,7 +109,7 @@ class FoamModel(PlantModel):
 
     def digest(self) -> str:
         """The hash of the files, the sensors, actuators, entries and solver. How that is launched may change."""
-        declared = [self._section.section(key) for key in ("sensors", "actuators", "entries")]
+        declared = [self._section.sensors, self._section.actuators, self._section.entries]
         digest = hashlib.sha256(json.dumps(declared, sort_keys=True).encode())
         if command := self._coupling.command:
             application = word(self._case.controls, "application")
@@ -119,12 +135,6 @@ class FoamModel(PlantModel):
     def draft(cls, path: Path) -> str | None:
         """A task file with the case's patches, fields and function objects."""
         return draft_task(Case(path)) if path.is_dir() else None
-
-
-def _snapshots(section: Table, key: str, case: Case) -> list[Snapshot]:
-    given = section.values.get(key, [])
-    times = given if isinstance(given, list) else [given]
-    return [case.snapshot(as_number(f"each of {section.label(key)}", time_s)) for time_s in times]
 
 
 def _files_in_folders(case: Case, snapshots: Sequence[Snapshot]) -> list[Path]:
@@ -153,14 +163,11 @@ def _solver_words(command: Sequence[str], application: str) -> list[str]:
     return [name for name in names if not (name.startswith(("-", "srun", *LAUNCHERS)) or name.isdigit())]
 
 
-def _command(section: Table) -> tuple[str, ...]:
-    if "command" not in section:
-        return ()
-    example = '"mpirun -n 4 pimpleFoam -parallel"'
+def _command(section: FoamSection) -> tuple[str, ...]:
     try:
-        words = tuple(shlex.split(section.text("command", example)))
+        words = tuple(shlex.split(section.command))
     except ValueError as error:
-        raise wrong(section.label("command"), section.values["command"], f"a command such as {example}") from error
+        raise wrong(section.label("command"), section.command, f"a command such as {EXAMPLE_COMMAND}") from error
     if "-case" in words:
         raise ValueError(f"{section.label('command')} runs in a copy, so that your case stays as it is; delete -case")
     if "-parallel" not in words and any(Path(word).name.startswith(LAUNCHERS) for word in words):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from gala_mpi.plants.openfoam.case import MESH
 from gala_mpi.plants.openfoam.foam_file import compressed, content_of, expand_name, locate
-from gala_mpi.plants.tables import NUMBER
+from gala_mpi.plants.sections import NUMBER
 
 # The paths that a name may mean in a dictionary that lies in a folder.
 Meanings = Callable[[str, Path], Iterable[Path]]

@@ -6,14 +6,13 @@ Both are read from the files of function objects: those of the probes are ours. 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Annotated, Any, Literal
 
 from gala_mpi.plants.openfoam.case import Snapshot
-from gala_mpi.plants.tables import Table, wrong
+from gala_mpi.plants.sections import Section, Text, Vector, read_section, wrong
 
-PROBE_KEYS = ("field", "at")
-COLUMN_KEYS = ("function", "column", "file", "row")
-KEYS = (*PROBE_KEYS, *COLUMN_KEYS, "component", "unit")
 # The components of vectors, symmetric tensors and tensors, by their number.
 COMPONENTS = {
     3: ("x", "y", "z"),
@@ -22,6 +21,31 @@ COMPONENTS = {
 }
 # What OpenFOAM takes for one word. Nothing else may go into its dictionaries.
 WORD = r"[A-Za-z_](?:[\w.:,=+<>-]|\([\w.:,=+<>()-]*\))*"
+
+
+def _as_word(label: str, text: str) -> str:
+    if not re.fullmatch(WORD, text, re.ASCII):
+        raise wrong(label, text, 'a name as OpenFOAM spells it, such as "p" or "forces"')
+    return text
+
+
+def _as_column(label: str, column: object) -> str | int:
+    if isinstance(column, str) or (type(column) is int and column > 0):
+        return column
+    raise wrong(label, column, 'a name such as "Cd", or a position from 1 after the time')
+
+
+class SensorSection(Section, frozen=True):
+    """One sensor of [openfoam.sensors]: a probe has the first two keys, and a column some of the next four."""
+
+    field: Annotated[Text, _as_word, '"p"'] | None = None
+    at: Annotated[Vector, "[0, 0, 0]"] | None = None
+    function: Annotated[Text, _as_word, '"forces"'] | None = None
+    column: Annotated[str | int, _as_column, '"Cd"'] | None = None
+    file: Text = ""
+    row: Text = ""
+    component: Literal["x", "y", "z", "xx", "xy", "xz", "yx", "yy", "yz", "zx", "zy", "zz"] | None = None
+    unit: Annotated[Text, '"N"'] = ""
 
 
 @dataclass(frozen=True)
@@ -49,46 +73,25 @@ class Sensor:
         return f"mean({self.name})"
 
 
-def read_sensors(section: Table, snapshot: Snapshot) -> dict[str, Sensor]:
-    """All sensors by name. The probes of one field share a function object."""
+def read_sensors(tables: Mapping[str, Any], snapshot: Snapshot) -> dict[str, Sensor]:
+    """Read the section [openfoam.sensors]. The probes of one field share a function object."""
     sensors: dict[str, Sensor] = {}
     probes: dict[str, int] = {}
-    for name, table in _tables(section).items():
-        is_probe = any(key in table for key in PROBE_KEYS)
-        if is_probe == any(key in table for key in COLUMN_KEYS):
-            raise ValueError(f"[{table.title}] needs either field and at, or function and column")
-        component = table.choice("component", (*COMPONENTS[3], *COMPONENTS[9])) or ""
-        unit = table.text("unit", '"N"') if "unit" in table else ""
+    for name, table in tables.items():
+        section = read_section(SensorSection, f"openfoam.sensors.{name}", table)
+        is_probe = bool(section.field or section.at)
+        if is_probe == bool(section.function or section.column or section.file or section.row):
+            raise ValueError(f"[{section.title}] needs either field and at, or function and column")
+        component = section.component or ""
         if is_probe:
-            field = _word(table, "field", '"p"')
+            field = section.require("field")
             probes[field] = probes.get(field, 0) + 1
             function = f"galaProbes{list(probes).index(field)}"
-            point = table.vector("at", "[0, 0, 0]")
-            unit = unit or snapshot.unit(field)
-            sensors[name] = Sensor(name, function, probes[field], field, "", component, unit, point)
+            point = section.require("at")
+            unit = section.unit or snapshot.unit(field)
+            sensors[name] = Sensor(name, function, probes[field], field, component=component, unit=unit, point=point)
         else:
-            file, row = (table.text(key, '"NAME"') if key in table else "" for key in ("file", "row"))
-            function = _word(table, "function", '"forces"')
-            sensors[name] = Sensor(name, function, _column(table), file, row, component, unit)
+            function = section.require("function")
+            column = section.require("column")
+            sensors[name] = Sensor(name, function, column, section.file, section.row, component, section.unit)
     return sensors
-
-
-def _tables(section: Table) -> dict[str, Table]:
-    return {
-        name: Table(f"{section.title}.sensors.{name}", values, KEYS, section.folder)
-        for name, values in section.section("sensors").items()
-    }
-
-
-def _word(table: Table, key: str, example: str) -> str:
-    text = table.text(key, example)
-    if not re.fullmatch(WORD, text, re.ASCII):
-        raise wrong(table.label(key), text, f"a name as OpenFOAM spells it, such as {example}")
-    return text
-
-
-def _column(table: Table) -> str | int:
-    column = table.required("column", '"Cd"')
-    if isinstance(column, str) or (type(column) is int and column > 0):
-        return column
-    raise wrong(table.label("column"), column, 'a name such as "Cd", or a position from 1 after the time')

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from foam_cases import append, channel, listed, load, write
 
-from gala_mpi.cli.inspect import report
+from gala_mpi.cli.inspect import draft_task
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.openfoam.case import Case
@@ -41,16 +41,16 @@ def test_the_draft_follows_includes_and_macros(tmp_path, monkeypatch, text):
     monkeypatch.setenv("STEPS_FOLDER", str(tmp_path))
     write(channel(tmp_path) / "steps", "step 0.005;")
     append(tmp_path / "system/controlDict", text)
-    assert "\nperiod = 0.05 " in report([str(tmp_path)])
+    assert "\nperiod = 0.05 " in draft_task(tmp_path)
 
 
 @pytest.mark.parametrize("text", ["deltaT #eval{ 1 / 200 };", '#include "missing"'])
 def test_the_draft_invents_no_time_step(tmp_path, text):
     append(channel(tmp_path) / "system/controlDict", text)
-    draft = report([str(tmp_path)])
+    draft = draft_task(tmp_path)
     assert "deltaT could not be read" in draft and not re.search("(?m)^(period|duration)", draft)
     write(tmp_path / "2/uniform/time", "deltaT 0.005;")
-    assert "\nperiod = 0.05 " in report([str(tmp_path)])
+    assert "\nperiod = 0.05 " in draft_task(tmp_path)
 
 
 def test_a_missing_include_is_named_and_an_optional_one_is_skipped(tmp_path):
@@ -64,7 +64,7 @@ def test_a_missing_include_is_named_and_an_optional_one_is_skipped(tmp_path):
 def test_a_list_of_patches_needs_no_count(tmp_path):
     path = channel(tmp_path) / "constant/polyMesh/boundary"
     path.write_text(path.read_text().replace("\n5\n", "\n"))
-    assert "floor_jet" in report([str(tmp_path)])
+    assert "floor_jet" in draft_task(tmp_path)
 
 
 def test_moved_points_are_sought_back_through_earlier_times(tmp_path):
@@ -138,7 +138,7 @@ def test_other_bodies_get_none():
 def test_a_case_for_the_foundations_solvers_is_refused(tmp_path, controls):
     write(channel(tmp_path / "case") / "system/controlDict", f"{controls} deltaT 0.01;")
     with pytest.raises(ConfigError, match="only the OpenFOAM Foundation's versions"):
-        report([str(tmp_path / "case")])
+        draft_task(tmp_path / "case")
     with pytest.raises(ConfigError, match="only the OpenFOAM Foundation's versions"):
         load(tmp_path, JET)
 

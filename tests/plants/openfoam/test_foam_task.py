@@ -12,18 +12,17 @@ import numpy as np
 import pytest
 from foam_cases import TOP, append, channel, load, write
 
-from gala_mpi.cli.inspect import report
+from gala_mpi.cli.inspect import draft_task
 from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.plants.openfoam.actuators import Actuators, actuator_parts
+from gala_mpi.plants.openfoam.actuators import Actuators, read_actuators
 from gala_mpi.plants.openfoam.case import Case, unit_of
 from gala_mpi.plants.openfoam.columns import Sensors
 from gala_mpi.plants.openfoam.foam_file import field_values, number, read_dictionary
 from gala_mpi.plants.openfoam.gate import Gate
 from gala_mpi.plants.openfoam.programs import Programs
 from gala_mpi.plants.openfoam.sensors import Sensor
-from gala_mpi.plants.tables import Table
 from gala_mpi.plants.wiring import load_task
 from gala_mpi.settings import EnvironmentConfig
 
@@ -33,8 +32,7 @@ LEFT = "box = [[0, -1, 0], [1, 1, 1]]"
 
 
 def values_of(case, text, **actions):
-    section = Table("openfoam", {"actuators": tomllib.loads(text)}, ("actuators",), case)
-    actuators = Actuators(actuator_parts(section), Case(case).latest())
+    actuators = Actuators(read_actuators(tomllib.loads(text)), Case(case).latest())
     return {(one.patch, one.field): one.values(actions) for one in actuators.boundaries}, actuators.variables
 
 
@@ -117,7 +115,7 @@ def test_damaged_files_are_refused_or_read(tmp_path, form):
         path.write_bytes(whole[:cut] + piece + whole[cut + generator.choice([0, 1, 5, 10_000]) :])
         try:
             load(tmp_path, f'{JET}\nheat = {{ type = "value", patch = "floor", field = "T" }}')
-            report([str(case)])
+            draft_task(case)
         except ConfigError:
             refused += 1
         path.write_bytes(whole)
@@ -136,7 +134,7 @@ def test_a_file_that_includes_itself_is_refused(tmp_path):
         ({"actuators": JET.replace("floor", "flor")}, "did you mean floor"),
         ({"actuators": JET.replace("floor", "sides")}, "no patch sides can be set"),
         ({"actuators": JET.replace("floor", "outlet")}, "U on outlet is zeroGradient"),
-        ({"actuators": JET.replace("blowing", "suction")}, '"blowing" or "rotation" or "value"'),
+        ({"actuators": JET.replace("blowing", "suction")}, "'blowing' or 'rotation' or 'value'"),
         ({"actuators": JET.replace(" }", ", axis = [0, 0, 1] }")}, "axis has no meaning"),
         ({"actuators": JET.replace(" }", ", direction = [0, 0, 0] }")}, "must be a direction"),
         ({"actuators": JET.replace(" }", ", box = [[5, 5, 5], [6, 6, 6]] }")}, r"within \[\[0.5, 0, 0.5\], \[1.5"),
@@ -240,7 +238,7 @@ def test_every_line_of_the_draft_can_be_used(tmp_path):
     case = channel(tmp_path / "case", "binary")
     (case / "postProcessing/forces/0").mkdir(parents=True)
     (case / "postProcessing/forces/0/force.dat").write_text("# Time\t(total_x total_y total_z)\n1\t(1 2 3)\n")
-    draft = report([str(case)])
+    draft = draft_task(case)
     assert tomllib.loads(draft)["openfoam"]["snapshots"] == [2]
     for hidden in ("observe", "reward", "ACTUATOR"):
         draft = draft.replace(f"# {hidden} =", f"{hidden} =")
@@ -255,7 +253,7 @@ def test_the_drafts_columns_are_numbers_in_a_row_of_their_own(tmp_path):
     path = channel(tmp_path) / "postProcessing/forces/0/yPlus.dat"
     path.parent.mkdir(parents=True)
     path.write_text("# Time # patch # max\n2 floor 5\n2 lid 6\n")
-    lines = [line[2:] for line in report([str(tmp_path)]).splitlines() if "{ function" in line]
+    lines = [line[2:] for line in draft_task(tmp_path).splitlines() if "{ function" in line]
     assert tomllib.loads("\n".join(lines)) == {"forces_max": {"function": "forces", "column": "max", "row": "floor"}}
 
 

@@ -1,0 +1,197 @@
+"""What a run keeps of its task, so that all its ranks, resumes and evaluations simulate the same plant.
+
+Rank 0 writes a copy of the task file at each start, and hashes by which a change is noticed. Nothing in either is ever
+run, or taken as a path.
+
+The solver step of each task has a file that is named by a hash of the task. A simulator that finds none makes the trial
+and offers its result. Only the first offer creates the file, and every simulator then takes what the file says. Nobody
+waits for another, and nobody changes such a file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+
+from gala_mpi.envs.instance import Instance
+from gala_mpi.errors import UsageError
+from gala_mpi.files import first_line, read_file, write_file, write_new_file
+from gala_mpi.formats import check_format
+from gala_mpi.plants.plant import StepLimits
+from gala_mpi.plants.step_trial import NoStepError, find_substeps
+from gala_mpi.plants.task_file import MOST_STEPS
+from gala_mpi.plants.wiring import Task
+from gala_mpi.settings.conditions import NOMINAL
+from gala_mpi.validation import convert
+
+DIGESTS_FILE = "task.json"
+# Not task.toml: the user's own file may lie in the same folder.
+COPY_FILE = "trained-task.toml"
+STEPS_FOLDER = "solver-steps"
+# Of both kinds of JSON file.
+STORED_FORMAT = 1
+LARGEST_STORED_BYTES = 2**20
+# Runs that began with an earlier format of config.toml were trained without a trial.
+CONFIG_FORMAT_WITH_TRIAL = 5
+# In a simulator's folder while it makes the trial for such a run. Only that simulator and its successors use it.
+BEGUN_FILE = "trial-begun"
+log = logging.getLogger(__name__)
+
+# By the task's file name in the folder.
+_outcomes: dict[str, int | NoStepError] = {}
+
+Record = TypeVar("Record", bound=msgspec.Struct)
+
+
+class _DigestsRecord(msgspec.Struct):
+    """The hashes of the task's parts, and the same for each condition of training."""
+
+    digests: dict[str, Any]
+    conditions: dict[str, Any] | None = None
+
+
+class _StepRecord(msgspec.Struct):
+    steps_per_period: Annotated[int, msgspec.Meta(ge=1, le=4 * MOST_STEPS["solver_step"])]
+
+
+def _encode(record: msgspec.Struct) -> bytes:
+    return json.dumps({"format": STORED_FORMAT, **msgspec.structs.asdict(record)}, indent=1).encode()
+
+
+def _read_record(path: Path, kind: type[Record], remedy: str) -> Record | None:
+    """Read one of the run's files, if it exists. Raises UsageError with the `remedy` if it is damaged."""
+    try:
+        content = json.loads(read_file(path, LARGEST_STORED_BYTES))
+        check_format(content["format"], STORED_FORMAT)
+        return convert(content, kind)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        raise UsageError(f"{path} cannot be read ({first_line(error)}); {remedy}") from error
+
+
+def _read_digests(run: Path) -> _DigestsRecord | None:
+    remedy = "without that file the run opens, but a changed plant is not noticed"
+    return _read_record(run / DIGESTS_FILE, _DigestsRecord, remedy)
+
+
+def store_task(run: Path, task: Task, conditions: Mapping[str, Task]) -> None:
+    """Write the copy and the hashes. `conditions` are those of training, by name. Raises UsageError."""
+    record = _DigestsRecord(task.digests, {name: one.digests for name, one in conditions.items()})
+    try:
+        write_file(run / COPY_FILE, task.file.text.encode(errors="replace"))
+        write_file(run / DIGESTS_FILE, _encode(record))
+    except OSError as error:
+        raise UsageError(f"the task cannot be stored in {run}: {first_line(error)}") from error
+
+
+def changed_parts(run: Path, task: Task, conditions: Mapping[str, Task]) -> str:
+    """Name the parts of the task that differ from the run's. The text is empty if none does, or the run has no task.
+
+    Of the `conditions`, only those count that the run was trained in. Raises UsageError if the run's file is damaged.
+    """
+    if (stored := _read_digests(run)) is None:
+        return ""
+    names = {
+        "task": f"the settings in {task.file.path} (compare {run / COPY_FILE})",
+        "plant": f"the plant {task.file.model.path.name}",
+        "series": "the series",
+    }
+    changed = [name for part, name in names.items() if stored.digests.get(part) != task.digests.get(part)]
+    trained = stored_conditions(run)
+    others = (name for name, one in conditions.items() if name in trained and trained[name] != one.digests)
+    return " and ".join(changed or (f"the condition {name}" for name in others))
+
+
+def stored_conditions(run: Path) -> dict[str, object]:
+    """Read the hashes of the run's conditions of training, by name; none if it has no task. Raises UsageError."""
+    if (stored := _read_digests(run)) is None:
+        return {}
+    return {NOMINAL: stored.digests} if stored.conditions is None else stored.conditions
+
+
+def settle_substeps(task: Task, instance: Instance) -> int:
+    """Return the number of solver steps in a period for this simulator.
+
+    Raises:
+        ValueError: If the plant does not converge.
+        UsageError: If the run's file is damaged.
+        OSError: If the file cannot be written.
+    """
+    limits = task.file.model.step_limits
+    if limits is None:
+        return task.file.timing.substeps
+    for run in filter(None, (instance.trained_run, instance.root)):
+        stored = stored_substeps(run, task)
+        if stored and limits.fixed in (None, stored):
+            return stored
+    path = _step_path(instance.root, task)
+    if limits.fixed:
+        substeps = limits.fixed
+    elif _began_without_trial(instance.trained_run or instance.root):
+        substeps = _find_or_keep(task, limits, instance)
+    else:
+        substeps = _find_once(task, limits, instance)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        write_new_file(path, _encode(_StepRecord(substeps)))
+    return limits.fixed or stored_substeps(instance.root, task) or substeps
+
+
+def _find_once(task: Task, limits: StepLimits, instance: Instance) -> int:
+    """Make the trial, unless this process has: it may make a task's simulators many times, even after a refusal."""
+    key = _step_path(instance.root, task).name
+    if key not in _outcomes:
+        try:
+            _outcomes[key] = find_substeps(task, limits, instance)
+        except NoStepError as error:
+            _outcomes[key] = error
+    outcome = _outcomes[key]
+    if isinstance(outcome, NoStepError):
+        raise outcome
+    return outcome
+
+
+def _find_or_keep(task: Task, limits: StepLimits, instance: Instance) -> int:
+    """Make the trial, and keep the task's own step if it finds none, or has cost this simulator a worker."""
+    begun = instance.folder / BEGUN_FILE
+    reason = "the plant has crashed or hung in the trial"
+    try:
+        if not begun.exists():
+            begun.touch()
+            return _find_once(task, limits, instance)
+    # The shorter steps may provoke any error. One that the run's own step has too shows in the episodes.
+    except Exception as error:
+        reason = first_line(error).partition(";")[0]
+    finally:
+        begun.unlink(missing_ok=True)
+    log.warning("the run keeps its solver step of %g s, which is unverified: %s", task.file.timing.step_s, reason)
+    return task.file.timing.substeps
+
+
+def _began_without_trial(run: Path) -> bool:
+    """Tell by the configuration of the run's first start, which no resume changes."""
+    try:
+        document = tomllib.loads(read_file(run / "config.toml", LARGEST_STORED_BYTES).decode())
+        return bool(document.get("format", 1) < CONFIG_FORMAT_WITH_TRIAL)
+    except (OSError, ValueError, TypeError):
+        return False
+
+
+def stored_substeps(run: Path, task: Task) -> int | None:
+    """Read the run's number of solver steps in a period, if it has one for this task. Raises UsageError."""
+    stored = _read_record(_step_path(run, task), _StepRecord, "without that file, a trial finds the solver step again")
+    return stored.steps_per_period if stored else None
+
+
+def _step_path(run: Path, task: Task) -> Path:
+    digest = hashlib.sha256(json.dumps(task.digests, sort_keys=True).encode()).hexdigest()
+    return run / STEPS_FOLDER / f"{digest[:16]}.json"
