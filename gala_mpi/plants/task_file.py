@@ -250,7 +250,7 @@ def _formula(key: str, text: str) -> Formula:
 def _observed(top: TopSection) -> tuple[Formula, ...]:
     if not top.observe:
         raise wrong("observe", top.observe, 'a list of signals, such as ["level", "flow"]')
-    formulas: dict[str, Formula] = msgspec.field(default_factory=dict)
+    formulas: dict[str, Formula] = {}
     for text in top.observe:
         formula = _formula("observe", text)
         if formula.text in formulas:

@@ -15,7 +15,7 @@ from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.learning.algorithms.base import Controls
+from gala_mpi.learning.algorithms.base import Loop
 from gala_mpi.plants.plant import PLANTS
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.settings.checks import read_settings
@@ -42,6 +42,8 @@ from gala_mpi.settings.algorithms import ALGORITHMS
 
 for algorithm in ALGORITHMS:
     small = dict(algorithm=algorithm, simulators=2, hidden=(8,), eval_every=200, eval_episodes=2)
+    # Otherwise an off-policy learner would fill all the time in which the plant computes.
+    small |= {} if algorithm in ("a2c", "ppo") else {"replay_ratio": 0.25}
     gala_mpi.train("task.toml", **small, base_controller="pump:steady", total_steps=200, out=algorithm)
     gala_mpi.train("task.toml", resume=algorithm, base_controller="pump:steady", total_steps=300)
 
@@ -106,10 +108,10 @@ def test_a_rank_learns_while_its_plant_computes(tmp_path, monkeypatch):
         updates.append(int(algorithm.optimisers["critics"].steps))
         event.touch()
 
-    controls = Controls()
-    controls.poll = end_period
+    loop = Loop()
+    loop.poll = end_period
     with closing(make_simulators(config.environment, 2, site=Site(root=tmp_path), apart=True)) as simulators:
-        algorithm, _ = make_algorithm(config, simulators, controls)
+        algorithm, _ = make_algorithm(config, simulators, loop=loop)
         for _ in range(3):
             before = int(algorithm.optimisers["critics"].steps)
             updates.clear()
@@ -158,18 +160,18 @@ def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path):
 def test_a_changed_plant_is_noticed_by_a_resume_and_by_a_simulator_that_is_made_later(tmp_path):
     config = EnvironmentConfig("task.toml", simulators=1)
     kind = kind_of(config)
-    kind.store(tmp_path)
+    kind.stored_in(tmp_path).write()
     assert Path("trained-task.toml").read_text() == Path("task.toml").read_text()
     write_task(Path(), "# a comment", **TASK)
-    assert "no solver step" in kind.check_resume(tmp_path)[0]
+    assert "no solver step" in kind.stored_in(tmp_path).check_resume()[0]
     make_simulators(config, 1, site=Site(root=tmp_path)).close()
-    assert kind.check_resume(tmp_path) == []
+    assert kind.stored_in(tmp_path).check_resume() == []
     write_fmu("tank.fmu", version=3)
     with pytest.raises(ConfigError, match=r"--resume: the plant tank.fmu changed.*--init-from"):
-        kind.check_resume(tmp_path)
+        kind.stored_in(tmp_path).check_resume()
     with pytest.raises(ConfigError, match="changed during the run"):
         make_simulators(config, 1, site=Site(root=tmp_path, evaluation=True))
     for damaged, phrase in ('{"format": 2}', "upgrade gala-mpi"), ("[]", "cannot be read"):
         Path("task.json").write_text(damaged)
         with pytest.raises(UsageError, match=phrase):
-            kind.check_resume(tmp_path)
+            kind.stored_in(tmp_path).check_resume()

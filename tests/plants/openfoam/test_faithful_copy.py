@@ -1,7 +1,6 @@
 """Real solvers: an episode is the user's own case, however that is laid out, and `check` notices if it is not."""
 
 import os
-import re
 import shutil
 import signal
 import stat
@@ -65,7 +64,7 @@ def test_snapshots_on_different_meshes_each_get_their_own(cavity, ranks):
 
 
 @both_builds
-def test_a_wall_in_a_rotating_zone_keeps_turning_and_can_blow(cavity, one_mpi):
+def test_a_wall_in_a_rotating_zone_keeps_turning_and_can_blow(cavity):
     function, sensor = flow_through("floor")
     cavity.add("system/controlDict", function)
     cavity.add("system/controlDict", "writeFormat binary;")
@@ -73,7 +72,7 @@ def test_a_wall_in_a_rotating_zone_keeps_turning_and_can_blow(cavity, one_mpi):
     cavity.solve()
     jets = 'jets = [{ type = "blowing", patch = "floor" }, { type = "blowing", patch = "left", factor = -1 }]'
     task = cavity.task(jets, f"{SPEED}\n{sensor}", top=TOP.replace('["u"]', '["u", "floor"]'))
-    np.testing.assert_allclose(cavity.trace(one_mpi)["u"], cavity.own_speeds(), atol=1e-8)
+    np.testing.assert_allclose(cavity.observe(task)[:, 0], cavity.own_speeds(), atol=1e-8)
     np.testing.assert_allclose(cavity.observe(task, 0.2)[:, 1], [0, -0.02, -0.02, -0.02], atol=2e-5)
     assert verify(task)
 
@@ -125,10 +124,9 @@ def test_a_thin_wall_blows_from_both_sides_or_is_refused(cavity, one_mpi, back):
 
 
 @both_builds
-def test_all_that_follows_from_an_entry_follows_its_new_value(cavity, one_mpi):
+def test_all_that_follows_from_an_entry_follows_its_new_value(cavity):
     cavity.solve()
-    cavity.task(section=NU % "nu", top=f"{TOP}[parameters]\nx = 0.2")
-    expected = cavity.trace(one_mpi)["u"]
+    expected = cavity.observe(cavity.task(section=NU % "nu", top=f"{TOP}[parameters]\nx = 0.2"))[:, 0]
     assert abs(expected - cavity.own_speeds()).min() > 1e-3
     cavity.add("numbers", "Re 20; nu #eval{ 1 / $Re };")
     layouts = [
@@ -155,21 +153,21 @@ def test_all_that_follows_from_an_entry_follows_its_new_value(cavity, one_mpi):
         ("large", "../large"),
     ],
 )
-def test_the_copy_has_the_files_that_the_case_names(openfoam, one_mpi, tmp_path, name, include):
+def test_the_copy_has_the_files_that_the_case_names(openfoam, tmp_path, name, include):
     cavity = Cavity(openfoam, tmp_path / "project")
     cavity.add("constant/transportProperties", f'#includeIfPresent "{include}"')
     cavity.add(name, f'{"// padding" * 8000}\n#includeIfPresent "{Path(name).name}Values"')
     cavity.add(f"{name}Values", "nu 0.2;")
     cavity.solve()
     digests = cavity.task().digests
-    np.testing.assert_allclose(cavity.trace(one_mpi)["u"], cavity.own_speeds(), atol=1e-8)
+    np.testing.assert_allclose(cavity.observe(cavity.task())[:, 0], cavity.own_speeds(), atol=1e-8)
     assert verify(cavity.task())
     cavity.add(f"{name}Values", "nu 0.3;")
     assert cavity.task().digests != digests
 
 
 @both_builds
-def test_a_probe_of_a_derived_field_is_never_stale(cavity, one_mpi):
+def test_a_probe_of_a_derived_field_is_never_stale(cavity):
     cavity.solve()
     original = (cavity.case / "system/controlDict").read_text()
     sensor = f'u = {{ field = "vorticity", at = [{PROBE.replace(" ", ", ")}], component = "z" }}'
@@ -186,13 +184,13 @@ def test_a_probe_of_a_derived_field_is_never_stale(cavity, one_mpi):
         function = f"functions {{ curl {{ type vorticity; {FIELD_LIBRARY} writeControl writeTime; {schedule} }} }}"
         (cavity.case / "system/controlDict").write_text(original + function)
         task = cavity.task(sensors=sensor)
-        results.append(cavity.trace(one_mpi, 1)["u"] if "6;" in schedule else cavity.observe(task, 1)[:, 0])
+        results.append(cavity.observe(task, 1)[:, 0])
     assert np.diff(results[-1]).all()
     np.testing.assert_allclose(results, [results[-1]] * len(schedules), atol=1e-9)
 
 
 @both_builds
-def test_a_function_that_acts_on_the_flow_keeps_its_schedule(cavity, one_mpi):
+def test_a_function_that_acts_on_the_flow_keeps_its_schedule(cavity):
     limit = f"type limitFields; {FIELD_LIBRARY} fields (U); limit max; max 0.05;"
     cavity.add("system/controlDict", f"functions {{ late {{ {limit} timeStart 100; }} }}")
     # The probe of the case reads before this acts, and ours after it, so it acts in the middle of a period.
@@ -203,7 +201,7 @@ def test_a_function_that_acts_on_the_flow_keeps_its_schedule(cavity, one_mpi):
     cavity.add("system/controlDict", function)
     cavity.solve()
     task = cavity.task(sensors=f"{SPEED}\n{sensor}")
-    np.testing.assert_allclose(cavity.trace(one_mpi)["u"], cavity.own_speeds(), atol=1e-8)
+    np.testing.assert_allclose(cavity.observe(task)[:, 0], cavity.own_speeds(), atol=1e-8)
     assert verify(task)
 
 
@@ -226,9 +224,10 @@ def with_own_function(cavity, schedule, sensors):
         ("executeControl runTime; executeInterval 1;", SPEED.replace('"U"', '"size"'), "stale: size may come"),
     ],
 )
-def test_an_unknown_function_is_refused_where_its_schedule_cannot_be_kept(cavity, one_mpi, schedule, sensor, message):
-    with_own_function(cavity, schedule, sensor)
-    assert re.search(message, cavity.command(one_mpi, "eval", "--baseline", "0", code=2))
+def test_an_unknown_function_is_refused_where_its_schedule_cannot_be_kept(cavity, schedule, sensor, message):
+    task = with_own_function(cavity, schedule, sensor)
+    with pytest.raises(ConfigError, match=message):
+        cavity.observe(task)
 
 
 def test_an_unknown_function_may_pause_if_no_sensor_can_depend_on_it(cavity):

@@ -46,22 +46,30 @@ actuators.right_heater = { type = "value", patch = "floor", field = "T", box = [
 sensors.left = { field = "T", at = [2.25, 0.05, 0] }
 sensors.right = { field = "T", at = [6.75, 0.05, 0] }
 """
+TUTORIALS = {
+    "junction": ("incompressible/pimpleFoam/RAS/TJunction", "pimpleFoam", 0.1, JUNCTION),
+    "cells": ("heatTransfer/buoyantBoussinesqPimpleFoam/BenardCells", "buoyantBoussinesqPimpleFoam", 50, CELLS),
+}
 
 
-def spun_up(openfoam, folder, tutorial, solver, end_s, task):
-    case = shutil.copytree(openfoam.tutorials / tutorial, folder / "case")
-    for path in case.rglob("*.gz"):
-        path.with_suffix("").write_bytes(gzip.decompress(path.read_bytes()))
-        path.unlink()
-    if (case / "0.orig").exists():
-        (case / "0.orig").rename(case / "0")
-    append(case / "system/controlDict", f"endTime {end_s};")
-    openfoam.run(case, "blockMesh")
-    openfoam.run(case, solver)
-    (folder / "task.toml").write_text(task)
-    task = load_task(folder / "task.toml")
-    assert task.file.model.verify(task.file.timing, Instance(root=folder))
-    return task
+def spun_up(openfoam, once, folder, name):
+    """Copy one of TUTORIALS into `folder`, after its solver's run, and return its task."""
+    tutorial, solver, end_s, task = TUTORIALS[name]
+
+    def make(shared):
+        case = shutil.copytree(openfoam.tutorials / tutorial, shared / "case")
+        for path in case.rglob("*.gz"):
+            path.with_suffix("").write_bytes(gzip.decompress(path.read_bytes()))
+            path.unlink()
+        if (case / "0.orig").exists():
+            (case / "0.orig").rename(case / "0")
+        append(case / "system/controlDict", f"endTime {end_s};")
+        openfoam.run(case, "blockMesh")
+        openfoam.run(case, solver)
+        (shared / "task.toml").write_text(task)
+
+    shutil.copytree(once(f"{name}-{openfoam.name}", make), folder, dirs_exist_ok=True)
+    return load_task(folder / "task.toml")
 
 
 def last_observations(task, *actions):
@@ -82,11 +90,17 @@ def train(mpi, folder, *options, code=0):
 
 
 @both_builds
-def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, one_mpi, tmp_path):
-    task = spun_up(openfoam, tmp_path, "incompressible/pimpleFoam/RAS/TJunction", "pimpleFoam", 0.1, JUNCTION)
+def test_a_turbulent_junction_follows_its_back_pressure(openfoam, once, tmp_path):
+    task = spun_up(openfoam, once, tmp_path, "junction")
+    assert task.file.model.verify(task.file.timing, Instance(root=tmp_path))
     sucked, held_back = last_observations(task, [-5], [15])
     assert sucked[0] < held_back[0] - 0.5, "the left branch flows towards -y"
     assert [signal.unit for signal in task.signals.actions] == ["m2/s2"]
+
+
+@pytest.mark.parametrize("openfoam", ["conda-forge"], indirect=True)
+def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, once, one_mpi, tmp_path):
+    spun_up(openfoam, once, tmp_path, "junction")
     evaluating = ["--eval-every", "10", "--eval-episodes", "1"]
     said = train(one_mpi, tmp_path, "--algorithm", "ppo", "--out", "run", "--total-steps", "20", *evaluating)
     assert "2 ranks x 1 simulator" in said
@@ -99,12 +113,16 @@ def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, one_mp
 
 
 @both_builds
-def test_heated_cells_train_under_sac_with_a_base_controller_and_resume(openfoam, one_mpi, tmp_path):
-    tutorial = "heatTransfer/buoyantBoussinesqPimpleFoam/BenardCells"
-    task = spun_up(openfoam, tmp_path, tutorial, "buoyantBoussinesqPimpleFoam", 50, CELLS)
+def test_heated_cells_follow_their_heaters(openfoam, once, tmp_path):
+    task = spun_up(openfoam, once, tmp_path, "cells")
+    assert task.file.model.verify(task.file.timing, Instance(root=tmp_path))
     warm_left, warm_right = last_observations(task, [303, 299], [299, 303])
     assert warm_left[0] > 301.5 > 300.5 > warm_left[1]
     assert warm_right == pytest.approx(warm_left[::-1], abs=0.01)
+
+
+def test_heated_cells_train_under_sac_with_a_base_controller_and_resume(openfoam, once, one_mpi, tmp_path):
+    spun_up(openfoam, once, tmp_path, "cells")
     (tmp_path / "steady.py").write_text("def heat(observation):\n    return [301, 301]\n")
     options = ["--algorithm", "sac", "--base-controller", "steady:heat"]
     assert re.search(
