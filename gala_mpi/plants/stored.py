@@ -17,28 +17,24 @@ import logging
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.errors import UsageError
+from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
-from gala_mpi.formats import check_format
+from gala_mpi.formats import JsonFile
 from gala_mpi.plants.plant import StepLimits
 from gala_mpi.plants.step_trial import NoStepError, find_substeps
 from gala_mpi.plants.task_file import MOST_STEPS
 from gala_mpi.plants.wiring import Task
 from gala_mpi.settings.conditions import NOMINAL
-from gala_mpi.validation import convert
 
-DIGESTS_FILE = "task.json"
 # Not task.toml: the user's own file may lie in the same folder.
 COPY_FILE = "trained-task.toml"
 STEPS_FOLDER = "solver-steps"
-# Of both kinds of JSON file.
-STORED_FORMAT = 1
-LARGEST_STORED_BYTES = 2**20
+LARGEST_CONFIG_BYTES = 2**20
 # Runs that began with an earlier format of config.toml were trained without a trial.
 CONFIG_FORMAT_WITH_TRIAL = 5
 # In a simulator's folder while it makes the trial for such a run. Only that simulator and its successors use it.
@@ -47,8 +43,6 @@ log = logging.getLogger(__name__)
 
 # By the task's file name in the folder.
 _outcomes: dict[str, int | NoStepError] = {}
-
-Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 class _DigestsRecord(msgspec.Struct):
@@ -62,25 +56,20 @@ class _StepRecord(msgspec.Struct):
     steps_per_period: Annotated[int, msgspec.Meta(ge=1, le=4 * MOST_STEPS["solver_step"])]
 
 
-def _encode(record: msgspec.Struct) -> bytes:
-    return json.dumps({"format": STORED_FORMAT, **msgspec.structs.asdict(record)}, indent=1).encode()
+DIGESTS_FILE = JsonFile("task.json", _DigestsRecord, 1)
 
 
-def _read_record(path: Path, kind: type[Record], remedy: str) -> Record | None:
-    """Read one of the run's files, if it exists. Raises UsageError with the `remedy` if it is damaged."""
-    try:
-        content = json.loads(read_file(path, LARGEST_STORED_BYTES))
-        check_format(content["format"], STORED_FORMAT)
-        return convert(content, kind)
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
-        raise UsageError(f"{path} cannot be read ({first_line(error)}); {remedy}") from error
+def _step_file(task: Task) -> JsonFile[_StepRecord]:
+    digest = hashlib.sha256(json.dumps(task.digests, sort_keys=True).encode()).hexdigest()
+    return JsonFile(f"{STEPS_FOLDER}/{digest[:16]}.json", _StepRecord, 1)
 
 
 def _read_digests(run: Path) -> _DigestsRecord | None:
-    remedy = "without that file the run opens, but a changed plant is not noticed"
-    return _read_record(run / DIGESTS_FILE, _DigestsRecord, remedy)
+    try:
+        return DIGESTS_FILE.read(run)
+    except (OSError, ValueError) as error:
+        remedy = "without that file the run opens, but a changed plant is not noticed"
+        raise UsageError(f"{run / DIGESTS_FILE.name} cannot be read ({first_line(error)}); {remedy}") from error
 
 
 def store_task(run: Path, task: Task, conditions: Mapping[str, Task]) -> None:
@@ -88,7 +77,7 @@ def store_task(run: Path, task: Task, conditions: Mapping[str, Task]) -> None:
     record = _DigestsRecord(task.digests, {name: one.digests for name, one in conditions.items()})
     try:
         write_file(run / COPY_FILE, task.file.text.encode(errors="replace"))
-        write_file(run / DIGESTS_FILE, _encode(record))
+        DIGESTS_FILE.write(run, record)
     except OSError as error:
         raise UsageError(f"the task cannot be stored in {run}: {first_line(error)}") from error
 
@@ -123,7 +112,7 @@ def settle_substeps(task: Task, instance: Instance) -> int:
 
     Raises:
         ValueError: If the plant does not converge.
-        UsageError: If the run's file is damaged.
+        ConfigError: If the run's file is damaged.
         OSError: If the file cannot be written.
     """
     limits = task.file.model.step_limits
@@ -133,22 +122,22 @@ def settle_substeps(task: Task, instance: Instance) -> int:
         stored = stored_substeps(run, task)
         if stored and limits.fixed in (None, stored):
             return stored
-    path = _step_path(instance.root, task)
     if limits.fixed:
         substeps = limits.fixed
     elif _began_without_trial(instance.trained_run or instance.root):
         substeps = _find_or_keep(task, limits, instance)
     else:
         substeps = _find_once(task, limits, instance)
-    path.parent.mkdir(parents=True, exist_ok=True)
+    file = _step_file(task)
+    (instance.root / STEPS_FOLDER).mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
-        write_new_file(path, _encode(_StepRecord(substeps)))
+        write_new_file(instance.root / file.name, file.encode(_StepRecord(substeps)))
     return limits.fixed or stored_substeps(instance.root, task) or substeps
 
 
 def _find_once(task: Task, limits: StepLimits, instance: Instance) -> int:
     """Make the trial, unless this process has: it may make a task's simulators many times, even after a refusal."""
-    key = _step_path(instance.root, task).name
+    key = _step_file(task).name
     if key not in _outcomes:
         try:
             _outcomes[key] = find_substeps(task, limits, instance)
@@ -180,18 +169,18 @@ def _find_or_keep(task: Task, limits: StepLimits, instance: Instance) -> int:
 def _began_without_trial(run: Path) -> bool:
     """Tell by the configuration of the run's first start, which no resume changes."""
     try:
-        document = tomllib.loads(read_file(run / "config.toml", LARGEST_STORED_BYTES).decode())
+        document = tomllib.loads(read_file(run / "config.toml", LARGEST_CONFIG_BYTES).decode())
         return bool(document.get("format", 1) < CONFIG_FORMAT_WITH_TRIAL)
     except (OSError, ValueError, TypeError):
         return False
 
 
 def stored_substeps(run: Path, task: Task) -> int | None:
-    """Read the run's number of solver steps in a period, if it has one for this task. Raises UsageError."""
-    stored = _read_record(_step_path(run, task), _StepRecord, "without that file, a trial finds the solver step again")
+    """Read the run's number of solver steps in a period, if it has one for this task. Raises ConfigError."""
+    file = _step_file(task)
+    try:
+        stored = file.read(run)
+    except (OSError, ValueError) as error:
+        remedy = "without that file, a trial finds the solver step again"
+        raise ConfigError.because("env", f"{run / file.name} cannot be read ({first_line(error)}); {remedy}") from error
     return stored.steps_per_period if stored else None
-
-
-def _step_path(run: Path, task: Task) -> Path:
-    digest = hashlib.sha256(json.dumps(task.digests, sort_keys=True).encode()).hexdigest()
-    return run / STEPS_FOLDER / f"{digest[:16]}.json"

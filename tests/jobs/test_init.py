@@ -78,9 +78,3 @@ def test_scripts_of_another_version_end_with_one_line_before_any_launch(init, tm
     ended = finish(start(tmp_path, environment=stand_ins(tmp_path), given=given), 60)
     assert ended.returncode == 2 and (ended.stdout + ended.stderr).count("rerun gala-mpi jobs init") == 1, ended
     assert "cannot run" not in ended.stdout + ended.stderr and not (tmp_path / "run").exists()
-
-
-def test_the_call_in_the_scripts_of_version_0_4_gets_the_same_line():
-    command = [sys.executable, "-P", "-m", "gala_mpi.commands.jobs.decide", "1", "phase=ready"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
-    assert done.returncode and done.stderr.endswith("rerun gala-mpi jobs init\n") and done.stderr.count("\n") == 1

@@ -41,11 +41,13 @@ import gala_mpi
 from gala_mpi.settings.algorithms import ALGORITHMS
 
 for algorithm in ALGORITHMS:
-    small = dict(algorithm=algorithm, simulators=2, hidden=(8,), eval_every=200, eval_episodes=2)
-    # Otherwise an off-policy learner would fill all the time in which the plant computes.
-    small |= {} if algorithm in ("a2c", "ppo") else {"replay_ratio": 0.25}
+    # One worker and one process for evaluations cost more than all the training, so only SAC has them throughout.
+    small = dict(algorithm=algorithm, simulators=2, hidden=(8,), workers=int(algorithm == "sac"))
+    evaluating = dict(eval_every=100, eval_episodes=2)
+    small |= evaluating if algorithm == "sac" else {}
     gala_mpi.train("task.toml", **small, base_controller="pump:steady", total_steps=200, out=algorithm)
-    gala_mpi.train("task.toml", resume=algorithm, base_controller="pump:steady", total_steps=300)
+    evaluating["total_steps"] = 300
+    assert gala_mpi.train("task.toml", resume=algorithm, base_controller="pump:steady", **evaluating).evaluations
 
 code = dict(env="task.toml", base_controller="pump:steady")
 found = gala_mpi.evaluate("sac", **code | {"env": "./task.toml"}, episodes=2, baseline=["pump:steady"])

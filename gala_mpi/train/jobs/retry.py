@@ -21,7 +21,6 @@ from dataclasses import asdict, dataclass, fields
 from enum import StrEnum, auto
 from typing import Any
 
-from gala_mpi.commands import OTHER_SCRIPTS
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
 from gala_mpi.units import count_of
 
@@ -315,7 +314,10 @@ def answer(args: list[str]) -> list[str]:
     """Make one decision, and return the lines that answer the script's arguments. Raises ValueError."""
     given = {name: value for name, _, value in (arg.partition("=") for arg in args[1:])}
     if args[:1] != [VERSION] or given.keys() - {field.name for field in fields(State) + fields(Observation)}:
-        raise ValueError(OTHER_SCRIPTS)
+        raise ValueError(
+            "the job scripts are from another version of gala-mpi; move all jobs/*.sh but env.sh away, and rerun "
+            "gala-mpi jobs init"
+        )
     policy = RetryPolicy(State(**_parse(State, given)), Observation(**_parse(Observation, given)))
     action = policy.decide()
     return [
