@@ -43,8 +43,8 @@ from gala_mpi.plants.openfoam.simulation import Coupling, FoamPlant, Start, solv
 from gala_mpi.plants.plant import PlantFailedError, Timing
 
 # These follow the first period, so that each of the two tables is rewritten.
-PERIODS = 2
-STEPS_IN_PERIOD = 2
+COMPARED_PERIODS = 2
+FEWEST_SUBSTEPS = 2
 # A field may differ by this share of its range, and by rounding errors.
 TOLERANCE = 1e-5
 ROUNDING = 1e-10
@@ -78,7 +78,7 @@ def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) ->
         settings += f"functions {{ {' '.join(redirections(controls))} }}"
         rewrite(replica / CONTROL_DICT, appended(content_of(replica / CONTROL_DICT), settings.encode()))
         theirs = _run_replica(programs, solver_command(coupling, word(controls, "application")))
-        steps = (1 + PERIODS) * short.substeps
+        steps = (1 + COMPARED_PERIODS) * short.substeps
         fields = _compare(theirs, ours, f"{steps} solver steps from the time {snapshot.folder.name}")
     return (
         f"without actions, the copy of {coupling.case.name} has the case's own {', '.join(fields)} after {steps} steps"
@@ -95,8 +95,8 @@ def _at_rest(start: Start) -> Start:
 
 def _short_timing(step_s: float, start_s: float) -> Timing:
     step_s = float(f"{step_s:.3g}")
-    substeps = max(STEPS_IN_PERIOD, math.ceil(abs(start_s) / LATEST_START_PERIODS / step_s))
-    return Timing(substeps * step_s, PERIODS, substeps=substeps)
+    substeps = max(FEWEST_SUBSTEPS, math.ceil(abs(start_s) / LATEST_START_PERIODS / step_s))
+    return Timing(substeps * step_s, COMPARED_PERIODS, substeps=substeps)
 
 
 def _settings(timing: Timing, start_s: float) -> str:
