@@ -48,8 +48,8 @@ def test_what_ranks_exchange_passes_the_links_unless_they_share_a_host(cluster: 
 
 
 @pytest.mark.parametrize("slow", [0, 1])
-def test_a_link_is_no_faster_than_its_limit_whichever_end_it_is_at(cluster: Cluster, mpi: Mpi, slow: int) -> None:
-    on_cluster = cluster.mpi(mpi)
+def test_a_link_is_no_faster_than_its_limit_whichever_end_it_is_at(cluster: Cluster, one_mpi: Mpi, slow: int) -> None:
+    on_cluster = cluster.mpi(one_mpi)
     expected = MESSAGE_BYTES * 8 / 20e6
     # Other work can only make a transfer slower.
     assert any(transfer(on_cluster, 2, "--mbytes", str(MEGABYTES))["send_s"] < 0.8 * expected for _ in range(5))
@@ -86,20 +86,22 @@ def test_a_transfer_stops_while_its_receiver_is_cut_off_and_then_goes_on(cluster
 
 @round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
-def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi, delivery: str) -> None:
-    stress(cluster, cluster.mpi(mpi), delivery)
+def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi, delivery: str, tmp_path: Path) -> None:
+    stress(cluster, cluster.mpi(mpi), delivery, tmp_path)
 
 
 @round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
-def test_the_mailbox_keeps_its_promises_over_ucx(cluster: Cluster, mpis: dict[str, Mpi], delivery: str) -> None:
-    stress(cluster, cluster.mpi(mpis["openmpi"], ucx=True), delivery)
+def test_the_mailbox_keeps_its_promises_over_ucx(
+    cluster: Cluster, mpis: dict[str, Mpi], delivery: str, tmp_path: Path
+) -> None:
+    stress(cluster, cluster.mpi(mpis["openmpi"], ucx=True), delivery, tmp_path)
 
 
-def stress(cluster: Cluster, mpi: Mpi, delivery: str) -> None:
+def stress(cluster: Cluster, mpi: Mpi, delivery: str, folder: Path) -> None:
     program = str(PROGRAMS / "stress_mailbox.py")
     arguments = ("--exchanges", "2000", "--delivery", delivery, "--deadline-s", "900")
-    done = mpi.run(3, program, *arguments, timeout_s=ROUND_TRIPS_S)
+    done = mpi.run(3, program, *arguments, "--words-file", str(folder / "words"), timeout_s=ROUND_TRIPS_S)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= 2000

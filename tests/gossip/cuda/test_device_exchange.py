@@ -37,9 +37,14 @@ def test_a_process_that_ends_is_there_no_more(one_mpi: Mpi) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("several", [(), ("--topology", "complete", "--wire", "bfloat16")], ids=["one", "several"])
-def test_every_message_is_whole_and_that_of_its_header(mpi: Mpi, several: tuple[str, ...]) -> None:
-    done = mpi.run(3, STRESS, "--updates", "1000", *several)
+@pytest.mark.parametrize(
+    ("library", "several"), [("mpich", ()), ("openmpi", ("--topology", "complete", "--wire", "bfloat16"))]
+)
+def test_every_message_is_whole_and_that_of_its_header(
+    mpis: dict[str, Mpi], library: str, several: tuple[str, ...]
+) -> None:
+    # Inside a node no message goes through the library.
+    done = mpis[library].run(3, STRESS, "--updates", "1000", *several)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["mixed"] > 500 and totals["dropped"] > 10

@@ -30,15 +30,15 @@ from gala_mpi.runs.run_folder import rank_file
 from gala_mpi.units import spans
 
 PACED = str(SUPPORT / "programs" / "paced.py")
-# 8 steps in 50 ms or more: some 8 s for three ranks, 12 s for two. Alone, the budget outlasts what happens to ranks.
-BUDGET = 4_000
-ARGS = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "4", "--flush-every-s", "0.2")
-ARGS += ("--record-every", "1")
+# 8 steps in 200 ms or more: some 9 s for three ranks, 13 s for two. Alone, the budget outlasts what happens to ranks.
+# The time passes in pauses, as updates are what these tests cost.
+PAUSE_S, BUDGET = 0.2, 1_100
+ARGS = ("--preset", "cartpole", "--simulators", "2", "--rollout-steps", "4", "--record-every", "1")
 EXIT_LOST = 3
 TIMEOUT_S = 4.0
-# No rank is held up for so long on a busy machine. The budget outlasts it (four ranks take 640 steps a second): who
+# No rank is held up for so long on a busy machine. The budget outlasts it (four ranks take 160 steps a second): who
 # finds a loss only at the end of the run may end the job before the others have told of it.
-PATIENT_S, PATIENT_BUDGET = 8.0, 9_000
+PATIENT_S, PATIENT_BUDGET = 8.0, 2_600
 
 
 @contextlib.contextmanager
@@ -48,12 +48,13 @@ def started(
     size: int,
     *args: str,
     timeout_s: float = TIMEOUT_S,
-    pause_s: float = 0.05,
+    pause_s: float = PAUSE_S,
     budget: int = BUDGET,
     env: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[str]]:
     """A run that has taken its first updates on all ranks."""
     settings = ("--total-steps", str(budget), "--neighbour-timeout-s", str(timeout_s), "--out", str(folder))
+    settings += ("--flush-every-s", str(min(4 * pause_s, 0.5)))
     process = mpi.start(size, PACED, str(pause_s), *ARGS, *settings, *args, env=env, forked=True)
     try:
         deadline = time.monotonic() + 360
@@ -152,7 +153,8 @@ class Absence:
 @contextlib.contextmanager
 def absence(mpi: Mpi, folder: Path, size: int, victim: int) -> Iterator[Absence]:
     """Start such a run in `folder`."""
-    with started(mpi, folder / "run", size, budget=10**9, env={"TIME_IS_UP": str(folder / "up")}) as process:
+    env = {"TIME_IS_UP": str(folder / "up")}
+    with started(mpi, folder / "run", size, pause_s=0.1, budget=10**9, env=env) as process:
         yield Absence(process, folder / "run", size, victim)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tempfile
 
 import pytest
 from conftest import ROUND_TRIPS_S, SUPPORT, Mpi, round_trips, told
@@ -15,8 +16,8 @@ PROGRAM = str(PROGRAMS / "stress_mailbox.py")
 TCP = {
     "MPIR_CVAR_NOLOCAL": "1",
     "MPIR_CVAR_CH4_NETMOD": "ofi",
-    # These ranks never wait long: sleeping between polls would only slow them down.
-    "MPIR_CVAR_ENABLE_HEAVY_YIELD": "0",
+    # A poll of the sockets is a system call, so a rank that finds nothing is to sleep at once.
+    "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "1",
     "I_MPI_FABRICS": "ofi",
     "FI_PROVIDER": "tcp",
     **UCX_OVER_TCP,
@@ -34,7 +35,9 @@ def exchange(
     """Totals of a run of the program, which checks every message itself."""
     # Beside other work an exchange over a network, which waits for the other rank, takes many times as long.
     limit = ("--deadline-s", "900")
-    done = mpi.run(size, PROGRAM, "--exchanges", str(exchanges), *limit, *arguments, timeout_s=ROUND_TRIPS_S, env=env)
+    with tempfile.NamedTemporaryFile() as words:
+        arguments = ("--exchanges", str(exchanges), "--words-file", words.name, *limit, *arguments)
+        done = mpi.run(size, PROGRAM, *arguments, timeout_s=ROUND_TRIPS_S, env=env)
     assert done.returncode == 0, done.stderr
     totals = told(done)
     assert totals["posted"] > totals["taken"] >= exchanges
@@ -98,9 +101,9 @@ BROKEN = {
 
 @pytest.mark.parametrize("memory", [(), ("--shared",)], ids=["put", "stored"])
 @pytest.mark.parametrize("broken", BROKEN)
-def test_the_stress_catches_a_broken_mailbox(mpi: Mpi, broken: str, memory: tuple[str, ...]) -> None:
+def test_the_stress_catches_a_broken_mailbox(one_mpi: Mpi, broken: str, memory: tuple[str, ...]) -> None:
     size, promises = BROKEN[broken]
-    done = mpi.run(size, PROGRAM, "--exchanges", "7000", "--broken", broken, *memory, timeout_s=60)
+    done = one_mpi.run(size, PROGRAM, "--exchanges", "7000", "--broken", broken, *memory, timeout_s=60)
     assert done.returncode != 0
     assert re.search(rf"violated: ({promises}): ", done.stderr), done.stderr
 
@@ -115,9 +118,9 @@ BROKEN_IN_BACKGROUND = {
 
 
 @pytest.mark.parametrize("broken", BROKEN_IN_BACKGROUND)
-def test_the_stress_catches_a_broken_end_in_the_background(mpi: Mpi, broken: str) -> None:
+def test_the_stress_catches_a_broken_end_in_the_background(one_mpi: Mpi, broken: str) -> None:
     arguments = ("--exchanges", "7000", "--delivery", "background", "--broken", broken)
-    done = mpi.run(2, PROGRAM, *arguments, timeout_s=60)
+    done = one_mpi.run(2, PROGRAM, *arguments, timeout_s=60)
     assert done.returncode != 0
     assert re.search(rf"violated: ({BROKEN_IN_BACKGROUND[broken]}): ", done.stderr), done.stderr
 

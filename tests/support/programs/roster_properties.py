@@ -32,6 +32,8 @@ from gala_mpi.mpi.waiting import wait_until
 PER_NODE = 5
 ENOUGH = 100
 DEADLINE_S = 240
+# While ranks wait for a timeout. A run polls less often still.
+POLL_EVERY_S = 0.02
 world = MPI.COMM_WORLD
 
 
@@ -96,6 +98,7 @@ def poll_until(membership: MembershipTable, done: Callable[[], bool]) -> None:
 
     def look() -> bool:
         membership.poll()
+        time.sleep(POLL_EVERY_S)
         return done()
 
     assert wait_until(look, DEADLINE_S), membership.rows.tolist()
@@ -149,7 +152,8 @@ def silent(variant: str) -> None:
         ProgressThread.stuck_s = 0.0
         del membership._send, membership._take
     elif world.rank in victims:
-        assert wait_until(world.Ibarrier().Test, DEADLINE_S)
+        others_are_done = world.Ibarrier()
+        assert wait_until(lambda: time.sleep(POLL_EVERY_S) or others_are_done.Test(), DEADLINE_S)
         # It was not looking itself, so it misses nobody.
         membership.poll()
         assert not membership.lost.any()

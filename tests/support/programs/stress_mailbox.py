@@ -94,6 +94,32 @@ class Words(Window):
         return int(self._result[0])
 
 
+class MappedWords:
+    """The same words in a file that all ranks map, where they run on one kernel.
+
+    An announcement is then seen at once, and costs no round trip over the network that is being tested.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, nbytes: int, path: Path) -> None:
+        self.rank = comm.rank
+        if comm.rank == 0:
+            path.write_bytes(bytes(comm.size * nbytes))
+        comm.Barrier()
+        self._rows = np.asarray(np.memmap(path, np.uint8, "r+", shape=(comm.size, nbytes)))
+
+    def swap(self, target: int, offset: int, value: int) -> int:
+        return _native.swap(self._rows[target, offset : offset + 8], value)
+
+    def load(self, target: int, offset: int) -> int:
+        return _native.load(self._rows[target, offset : offset + 8])
+
+
+def open_words(comm: MPI.Intracomm, nbytes: int, arguments: argparse.Namespace) -> contextlib.AbstractContextManager:
+    if arguments.words_file:
+        return contextlib.nullcontext(MappedWords(comm, nbytes, arguments.words_file))
+    return Words(comm, nbytes, shared=arguments.shared)
+
+
 class Link:
     """What one sender sends to one receiver: both ends know every message in advance."""
 
@@ -419,7 +445,7 @@ def stress(comm: MPI.Intracomm, arguments: argparse.Namespace) -> dict[str, int 
         raise RuntimeError(f"this MPI library allows no {arguments.delivery} delivery")
     with (
         Window(comm, window_bytes(sizes, arguments), shared=arguments.shared) as window,
-        Words(comm, CACHE_LINE_BYTES * len(sizes), shared=arguments.shared) as words,
+        open_words(comm, CACHE_LINE_BYTES * len(sizes), arguments) as words,
     ):
         rank = Rank(comm, window, words, progress_thread, arguments)
         if arguments.broken is None:
@@ -468,6 +494,7 @@ def main() -> None:
     parser.add_argument(
         "--progress-thread-sleep-s", type=float, default=0.5e-3, help="of the progress thread, between two looks"
     )
+    parser.add_argument("--words-file", type=Path, help="a new file to announce by, if all ranks run on one kernel")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--deadline-s", type=float, default=200.0, help="of the start, and of each phase")
     kinds = [*BROKEN_OUTBOXES, *BROKEN_INBOXES, *BROKEN_BACKGROUND_OUTBOXES, *BROKEN_BACKGROUND_INBOXES]

@@ -39,7 +39,7 @@ def gossip_until(gossip: gala_mpi.Gossip, act: int, done: Callable[[], bool]) ->
         gossip.step()
         if met is None and done():
             met = members.Ibarrier()
-        time.sleep(0.002)
+        time.sleep(0.01)
     # A rank that is late with its last step would pass on marks of the next act, in which it is to be silent.
     members.Barrier()
     members.Free()
@@ -75,7 +75,7 @@ with gala_mpi.Gossip(
     else:
         request = COMM.irecv(source=0)
         while not request.test()[0]:
-            time.sleep(0.01)
+            time.sleep(0.05)
     gossip_until(gossip, 3, lambda: heard(3) and gossip.share == 1 and gossip.detour == (None, None))
     if RANK == 0:
         print("all are back", flush=True)
