@@ -7,7 +7,8 @@ import pytest
 from conftest import ROOT
 
 from gala_mpi.learning.algorithms.ppo.heuristics import HEURISTICS, PPOHeuristics
-from gala_mpi.settings import TrainConfig, settings
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.schema import flat_values
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
@@ -32,7 +33,7 @@ def results_of(ablation, with_it, without, version="earlier"):
 def test_experiments_name_what_exists_and_no_held_out_task(algorithm):
     for ablation in ablations_of(algorithm):
         assert not any(TASKS_AND_PROBES[task].held_out for task in ablation.tasks.split()), ablation.name
-        assert {*ablation.settings, *ablation.given} <= settings.values(TrainConfig()).keys(), ablation.name
+        assert {*ablation.settings, *ablation.given} <= flat_values(TrainConfig()).keys(), ablation.name
         with overridden(ablation.constants):
             assert bool(ablation.tasks) == bool(ablation.settings or ablation.constants), ablation.name
 

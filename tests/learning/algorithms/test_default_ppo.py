@@ -95,7 +95,7 @@ def test_only_the_critic_has_the_higher_rate():
         (Box(-1, 1, (999,)), {}, (2.5e-4, 4e-3)),
         (Discrete(500), {}, (1e-3, 4e-3)),
         (Box(-1, 1, (32,)), {"core": "gru"}, (5e-4, 5e-4)),
-        (Box(-1, 1, (32,)), {"learning_rate": 3e-4}, (3e-4, 3e-4)),
+        (Box(-1, 1, (32,)), {"learning_rate": 3e-4}, (3e-4, 1.2e-3)),
         (Box(-1, 1, (32,)), {"learning_rate": 3e-4, "critic_rate_factor": 2.0}, (3e-4, 6e-4)),
     ],
 )
@@ -108,7 +108,8 @@ def test_the_rates_of_actor_and_critic(shown, given, rates):
     ("given", "expected"),
     [
         ({}, [0.9, 1 - 1000**-0.5, 0.99]),
-        ({"gamma": 0.999}, [0.999] * 3),
+        ({"gamma": 0.999}, [0.9, 0.99, 0.999]),
+        ({"gamma": 0.999, "gamma_warmup": 0}, [0.999] * 3),
         ({"gamma": 1.0, "gamma_warmup": 20}, [0.9, 0.99, 1]),
         ({"gamma": 0.0, "gamma_warmup": 20}, [0] * 3),
     ],
