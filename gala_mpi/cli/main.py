@@ -46,11 +46,6 @@ class Command:
     options: str
     start: Callable[[str, list[str]], int]
 
-    @property
-    def is_old(self) -> bool:
-        """Whether its module still parses its own arguments."""
-        return hasattr(self.load(), "help_text")
-
     def load(self) -> ModuleType:
         """Import the command's module."""
         return importlib.import_module(self.module)
@@ -100,7 +95,7 @@ def help_text(name: str, args: list[str]) -> str:
     command = COMMANDS[name]
     module = command.load()
     # The defaults of train depend on the other arguments.
-    if name == "train" or command.is_old:
+    if name == "train":
         return str(module.help_text(args))
     return arguments.format_help(getattr(module, command.options), name, module.HELP)
 
@@ -110,8 +105,6 @@ def parse_options(name: str, args: list[str]) -> Any:
     from gala_mpi.cli import arguments
 
     command = COMMANDS[name]
-    if command.is_old and name != "train":
-        return args
     return arguments.parse(getattr(command.load(), command.options), name, args)
 
 
@@ -163,12 +156,10 @@ def _start_with_deadline(name: str, args: list[str]) -> int:
     """Start a command that examines MPI. Its deadline begins before MPI does, which may hang."""
     command = COMMANDS[name]
     module = command.load()
-    deadline_s: Any = args
-    if not command.is_old:
-        deadline_s = getattr(module, command.options).deadline_s
-        # A bad option is refused later, so that no rank waits for this one in MPI's start.
-        with contextlib.suppress(UsageError):
-            deadline_s = parse_options(name, args).deadline_s
+    deadline_s = getattr(module, command.options).deadline_s
+    # A bad option is refused later, so that no rank waits for this one in MPI's start.
+    with contextlib.suppress(UsageError):
+        deadline_s = parse_options(name, args).deadline_s
     watch = module.start_watch(deadline_s)
     return under_mpi(name, lambda comm: module.run(parse_options(name, args), comm, watch))
 
@@ -177,13 +168,7 @@ def _start_locally(name: str, args: list[str]) -> int:
     """Start a command without MPI, on the launcher's first process only."""
     if not is_first_process():
         return EXIT_OK
-    command = COMMANDS[name]
-    if command.is_old and name != "watch":
-        text = command.load().report(args)
-        text, code = text if isinstance(text, tuple) else (text, EXIT_OK)
-        output.say(text)
-        return int(code)
-    return int(command.load().run(parse_options(name, args)))
+    return int(COMMANDS[name].load().run(parse_options(name, args)))
 
 
 def _start_watching(name: str, args: list[str]) -> int:

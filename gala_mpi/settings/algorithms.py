@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import pkgutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Any
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings.environment import EnvironmentConfig
@@ -65,10 +63,6 @@ class AlgorithmSpec:
     """The updates that harder environments take."""
     inherited_transitions: int = 0
     """The most transitions that it takes from the run of --init-from, for its model."""
-
-    def __getattr__(self, name: str) -> Any:
-        module, _, kind = self.implementation.partition(":")
-        return getattr(pkgutil.resolve_name(f"{module.replace('.learner', '.spec')}:{kind}")(), name)
 
     @property
     def settings(self) -> tuple[str, ...]:

@@ -18,7 +18,6 @@ from released_runs import FIFTH, FIRST, FOURTH, SECOND, THIRD, contents, newest,
 from torch import nn
 from warm import analyse
 
-from gala_analysis.rank_file import RunError
 from gala_analysis.runs import read_run
 from gala_mpi.cli.train import flags
 from gala_mpi.diagnostics.status import status_of
@@ -28,6 +27,7 @@ from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.runs import checkpoint
+from gala_mpi.runs.reader import RunError
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import CONFIG_HEADER, as_toml, load_preset, read_config
@@ -108,7 +108,8 @@ def test_training_continues_as_under_its_release(run, one_mpi):
     assert before.items() <= contents(run).items()
     # The next resume reads the current format, which must say the same.
     assert tomllib.loads((run / "config.2.toml").read_text())["format"] == CONFIG_FORMAT
-    assert dataclasses.replace(saved_config(run), run=config.run) == config
+    learner = dataclasses.replace(config.learner, learning_rate_scaling="none") if unscaled else config.learner
+    assert dataclasses.replace(saved_config(run), run=config.run) == dataclasses.replace(config, learner=learner)
     assert read_run(run).table("updates").groupby("segment")["update"].max().tolist() == [16, 32, 36]
 
 
@@ -128,7 +129,7 @@ def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code
     edit(first, "total_steps = 4000", "total_steps = 9000")
     last = max((newest(first, rank) for rank in range(2)), key=lambda one: one.facts.time_s)
     last.facts.config["run"]["time_limit_s"] = (
-        last.facts.time_s - read_run(first).segments[1].resumed["time_s"] + more_s
+        last.facts.time_s - read_run(first).segments[1].resumed.time_s + more_s
     )
     last.path.write_bytes(checkpoint.encode(last.tensors, last.facts))
     assert status_of(first).code == code
@@ -146,7 +147,7 @@ def test_a_report_groups_runs_by_a_setting_that_one_of_them_lacks(first, tmp_pat
 @pytest.mark.parametrize(("script", "table"), [("learning_curves", "learning-curve"), ("consensus", "consensus")])
 def test_the_analysis_scripts_join_the_segments(script, table, first):
     subprocess.run([sys.executable, ROOT / "analysis" / f"{script}.py", first], check=True, timeout=480)
-    assert pd.read_csv(first / f"{table}.csv")["time_s"].max() > read_run(first).segments[1].resumed["time_s"]
+    assert pd.read_csv(first / f"{table}.csv")["time_s"].max() > read_run(first).segments[1].resumed.time_s
 
 
 def test_every_setting_has_a_value_for_old_runs(first):

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from gala_mpi.cli import arguments
+from gala_mpi.cli.main import run_command
 from gala_mpi.cli.train import parse
-from gala_mpi.diagnostics.topology.command import report
 from gala_mpi.diagnostics.topology.measures import measure
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.eval.command import EvalOptions
@@ -189,11 +189,12 @@ def test_a_wrong_edge_list_gets_a_short_line(text: str, said: str, tmp_path: Pat
     assert len(str(refusal.value)) < 400
 
 
-def test_the_largest_complete_graph_is_described_but_not_listed() -> None:
-    args = ["Complete", "--size", "4096", "--ranks-per-node", "64"]
-    assert f"{4096 * 4095}, of them {4096 * 4032} between nodes" in report(args)
-    with pytest.raises(ConfigError, match="omit --json"):
-        report([*args, "--json"])
+def test_the_largest_complete_graph_is_described_but_not_listed(capsys: pytest.CaptureFixture[str]) -> None:
+    args = ["topology", "Complete", "--size", "4096", "--ranks-per-node", "64"]
+    assert run_command(args) == 0
+    assert f"{4096 * 4095}, of them {4096 * 4032} between nodes" in capsys.readouterr().out
+    assert run_command([*args, "--json"]) == 2
+    assert "omit --json" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["ring", "exponential", "one-peer-exponential", "complete"])

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from gala_mpi.learning.algorithms.schedule import MOST_RANKS, learning_rate
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.derive import for_ranks as for_ranks
 from gala_mpi.settings.derive import round_simulators
 from gala_mpi.units import count_of
 

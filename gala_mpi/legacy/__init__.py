@@ -1,1 +1,0 @@
-"""What only the programs, presets and stored runs of earlier releases need."""
