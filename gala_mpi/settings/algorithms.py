@@ -20,7 +20,7 @@ from gala_mpi.settings.learner import (
 from gala_mpi.settings.policy import MLP, PolicyConfig
 from gala_mpi.settings.sections import Sections
 
-# Stands for the algorithm that `train.auto` chooses before a run has any settings.
+# Stands for an algorithm that is chosen before a run has any settings.
 AUTO = "auto"
 # A rank's share of --replay-batch is a multiple of this.
 BLOCK_ROWS = 32

@@ -11,7 +11,7 @@ import numpy as np
 
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.instance import Instance, Site
+from gala_mpi.envs.instance import Site
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
@@ -30,7 +30,7 @@ ACTION_DEVIATION = 0.25
 def make_probe(config: EnvironmentConfig) -> Simulators:
     """Make one simulator in a temporary folder, in a worker if training has any. Raises ConfigError."""
     recording = kind_of(config).traits.recording_keywords
-    env_kwargs = tuple(text for text in config.env_kwargs if keyword(text, Instance())[0] not in recording)
+    env_kwargs = tuple(text for text in config.env_kwargs if keyword(text)[0] not in recording)
     single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1), env_kwargs=env_kwargs)
     # A simulator for evaluation gives no warnings. Those of training will.
     simulators = make_simulators(single, 1, site=Site(evaluation=True))
