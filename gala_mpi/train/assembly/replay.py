@@ -25,7 +25,7 @@ from gala_mpi.runs.datasets.spaces import Spaces
 from gala_mpi.runs.resume import Resumption
 from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.runs.stored_steps import Listing, RankProgress, stored_progress
-from gala_mpi.runs.transitions import CHECKSUM, Stored, examine
+from gala_mpi.runs.transitions import CHECKSUM, StoredFile, examine
 from gala_mpi.settings import TrainConfig
 from gala_mpi.train.assembly.inherited import load_inherited
 from gala_mpi.train.assembly.replayed_controllers import controller_differences
@@ -108,7 +108,7 @@ class TransitionLoader:
         jobs = comm.size if exchange == "none" else 1
         return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
 
-    def _load_own(self, room: int, listing: Listing, examine_file: Callable[[Path], Stored | None]) -> _Own:
+    def _load_own(self, room: int, listing: Listing, examine_file: Callable[[Path], StoredFile | None]) -> _Own:
         """Read the newest `room` of the run's own transitions. Collective.
 
         One rank reads and counts each file. Independent ranks share no rows, so each also reads those of its lineage.
@@ -199,7 +199,7 @@ def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Arr
     return sources_rows, lines
 
 
-def _is_of_other_settings(file: Stored, config: TrainConfig, key: bytes) -> bool:
+def _is_of_other_settings(file: StoredFile, config: TrainConfig, key: bytes) -> bool:
     """Return whether a file of this run may have other dynamics or rewards than the environment has now."""
     environment = config.as_played().environment
     if holds_period_means(file.format, environment):
@@ -225,7 +225,7 @@ def _lineage(sizes: dict[int, int], rank: int) -> set[tuple[int, int]]:
     return lineage
 
 
-def _read(file: Stored, share: float, spaces: Spaces) -> tuple[Array, int]:
+def _read(file: StoredFile, share: float, spaces: Spaces) -> tuple[Array, int]:
     """Read the newest `share` of a file's rows, and count all its rows but those found damaged. Raises ConfigError."""
     try:
         rows = joined(newest([file], share, spaces, bounds=False), spaces)

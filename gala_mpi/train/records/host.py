@@ -67,7 +67,7 @@ def memory_limit(own: Path, cgroups: Path) -> int:
 
     The file `own` lists the cgroups of the process, and the folder `cgroups` has their limits.
     """
-    limits = [psutil.virtual_memory().total]
+    limits: list[int] = [psutil.virtual_memory().total]
     for line in _lines(own):
         _, kinds, path = line.split(":", 2)
         # Of the second version of groups, or of the first.

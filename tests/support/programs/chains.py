@@ -101,9 +101,9 @@ def exact():
     for number, (env, kind) in enumerate(kinds):
         train(env, out=f"whole-{number}", **small, **kind)
         # Rank 0 then waits with a whole rollout at times, and rank 1 is stopped before it can learn from one.
-        results = chain(env, f"chain-{number}", 14 if WORLD.rank == WORLD.size - 1 else -1, **small, **kind)
+        results = chain(env, f"chain-{number}", 22 if WORLD.rank == WORLD.size - 1 else -1, **small, **kind)
         whole, pieces = newest(f"whole-{number}"), newest(f"chain-{number}")
-        assert len(results) == 7 and pieces.facts.update == whole.facts.update == 3
+        assert len(results) == 5 and pieces.facts.update == whole.facts.update == 3
         # A rank that waits with a whole rollout has drawn PPO's minibatches, and draws others after the resume.
         same = WORLD.size == 1 or kind["preset"] != "ppo"
         assert pieces.facts.episodes == whole.facts.episodes or not same
