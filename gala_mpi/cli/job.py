@@ -169,6 +169,6 @@ def refuse_once(error: UsageError) -> int:
 
 
 def is_first_process() -> bool:
-    """Tell, without starting MPI, whether this is the launcher's first process or the only one."""
+    """Return whether this is the first process of the launcher, or the only one. MPI is not started."""
     ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
     return not ranks or ranks[0] == "0"

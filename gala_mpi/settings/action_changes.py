@@ -21,7 +21,7 @@ def checked_changes(given: Sequence[float]) -> tuple[float, ...]:
 
 
 def same_changes(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Tell whether two settings mean the same limits, but for the rounding of a rate times a period."""
+    """Return whether two settings mean the same limits, but for the rounding of a rate times a period."""
     if len(one) == 1 and other:
         one = [*one] * len(other)
     if len(other) == 1 and one:

@@ -48,7 +48,7 @@ def derive(settings: Sourced, ranks: int, conditions: int = 1) -> None:
         settings.override({"simulators": 1}, "eval_simulators is own")
     has_memory = values["history"] or values["action_history"] or values["core"] != "none"
     if is_open("history", "action_history") and values["disturb"] and not has_memory:
-        # From a history the policy can tell an episode's delay and gain.
+        # From a history the policy can infer an episode's delay and gain.
         settings.assign({"history": HISTORY_UNDER_DISTURBANCES}, "default under disturb")
     # A small budget must leave enough updates, and some training at the full discount.
     budget = values["total_steps"]

@@ -119,7 +119,7 @@ class EnvironmentConfig:
     disturb: bool = False
     """Train for robustness: each episode draws sensor noise, a delay of the actions and a gain of the actuators, up to
     the milder strengths of eval --stress. Evaluations and exports have none. A policy without memory then gets
-    --history 2, by which it can tell them. The model-based learner disturbs only its imagined rollouts, unless there
+    --history 2, from which it can infer them. The model-based learner disturbs only its imagined rollouts, unless there
     is a base controller or a rate limit."""
     condition: Repeated = ()
     """An operating condition to train in, as NAME:key=value: an argument of the environment or the solver, or a key of

@@ -24,7 +24,7 @@ ESCAPED_OR_NOT = re.compile(rf"(?P<escaped>\{{)?{PLACEHOLDER.pattern}(?(escaped)
 FOLDER_MARK = "__folder_of_the_instance__"
 
 
-class Identity(Protocol):
+class PlaceholderValues(Protocol):
     """What placeholders stand for."""
 
     @property
@@ -47,7 +47,7 @@ class _Marked:
     folder: str = FOLDER_MARK
 
 
-def filled(text: str, identity: Identity) -> str:
+def filled(text: str, identity: PlaceholderValues) -> str:
     """Replace the placeholders in `text`. One in double braces loses a pair, and stays."""
 
     def replacement(match: re.Match[str]) -> str:
@@ -61,11 +61,11 @@ def filled(text: str, identity: Identity) -> str:
 
 
 def has_placeholder(text: str) -> bool:
-    """Tell whether `text` differs from simulator to simulator."""
+    """Return whether `text` differs from simulator to simulator."""
     return any(not match["escaped"] for match in ESCAPED_OR_NOT.finditer(text))
 
 
-def _with_folder(value: Any, identity: Identity) -> Any:
+def _with_folder(value: Any, identity: PlaceholderValues) -> Any:
     if isinstance(value, str) and FOLDER_MARK in value:
         return value.replace(FOLDER_MARK, str(identity.folder))
     if isinstance(value, dict):
@@ -101,7 +101,7 @@ def value_of(text: str) -> Any:
     return text
 
 
-def keyword(text: str, identity: Identity | None = None) -> tuple[str, Any]:
+def keyword(text: str, identity: PlaceholderValues | None = None) -> tuple[str, Any]:
     """Parse key=value, for the simulator of this `identity` if one is given. Raises ConfigError."""
     name, equals, value = text.partition("=")
     if not equals or not name.isidentifier():

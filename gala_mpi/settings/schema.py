@@ -43,7 +43,7 @@ class Setting:
 
     @property
     def flag(self) -> str:
-        """Its name on the command line."""
+        """The setting's name on the command line."""
         return self.name.upper() if self.mark == POSITIONAL else flag_name(self.name)
 
     @property
@@ -78,7 +78,7 @@ class Setting:
 
     @property
     def help(self) -> str:
-        """Its explanation, in one line."""
+        """The setting's explanation, in one line."""
         return _field_docstrings(self.owner)[self.name]
 
 

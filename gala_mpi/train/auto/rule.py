@@ -40,7 +40,7 @@ class Behaviour:
 
 
 def is_many(steps: int, ranks: int) -> bool:
-    """Tell whether a budget of `steps` is large enough for PPO on the learning `ranks`."""
+    """Return whether a budget of `steps` is large enough for PPO on the learning `ranks`."""
     return steps >= max(PPO_LEAST_STEPS, STEPS_PER_RANK[PPO] * ranks)
 
 

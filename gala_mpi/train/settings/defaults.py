@@ -81,7 +81,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
 
 
 def _may_be_misread(part: Part) -> bool:
-    """Tell whether an image may be a board with more planes than rows, so that convolutions would run along those."""
+    """Return whether an image may be a board with more planes than rows, so that convolutions would run along those."""
     if part.sides is None or len(part.shape) != 3:
         return False
     channels = part.channels_first[0]

@@ -8,7 +8,7 @@ from gala_mpi.settings import TrainConfig
 
 
 def evaluates_on_own(config: TrainConfig, ranks: int) -> bool:
-    """Tell whether the learning `ranks` evaluate on their own simulators. Raises ConfigError."""
+    """Return whether the learning `ranks` evaluate on their own simulators. Raises ConfigError."""
     run = config.run
     if run.eval_every is None or run.eval_simulators == "new":
         return False

@@ -76,7 +76,7 @@ def _smaller_batch(config: TrainConfig, ranks: int, agents: int) -> str | None:
 
 
 def _has_outgrown_its_settings(config: TrainConfig, ranks: int, agents: int) -> bool:
-    """Tell whether the minimum of each rank makes the batch at least twice what the job's settings ask for."""
+    """Return whether the minimum of each rank makes the batch at least twice what the job's settings ask for."""
     learner = config.learner
     asked = learner.batch_steps or (config.environment.total_simulators or math.inf) * agents * learner.rollout_steps
     return _job_steps(config, config.sharing(ranks), agents) >= 2 * asked
