@@ -174,12 +174,12 @@ def examples(run):
 
 
 def peers(run):
-    sys.path += [str(ROOT / "benchmarks" / folder) for folder in ("learning", "learning/evidence")]
+    sys.path.append(str(ROOT / "benchmarks" / "learning"))
     import zoo
 
     assert zoo.atari_simulators("ALE/Pong-v5", 1).reset().shape == (1, 84, 84, 4)
     assert zoo.make_a2c("CartPole-v1", 1).learn(1).num_timesteps
-    script("benchmarks/learning/evidence/gather.py", "--help")
+    script("benchmarks/learning/suite/__main__.py", "--help")
 
 
 def docs(run):
