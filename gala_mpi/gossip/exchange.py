@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -16,67 +16,24 @@ from gala_mpi.gossip.given import share_parameters
 from gala_mpi.gossip.membership.neighbours import InNeighbour
 from gala_mpi.gossip.moments import NONE, Moments, merge
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.topology import Topology
 from gala_mpi.gossip.traffic import ExchangeCounters
 from gala_mpi.mpi.waiting import Deadlines
 
 
-class Exchange(Protocol):
-    """One rank's part in the exchange. `synchronous` ones advance all ranks update by update."""
-
-    synchronous: bool
-    in_neighbours: list[InNeighbour]
-
-    @property
-    def heard(self) -> Sequence[InNeighbour]:
-        """The in-neighbours, and who stands in for lost ones."""
-
-    @property
-    def counters(self) -> ExchangeCounters:
-        """Sums since the start of the run, and the state after the last update."""
-
-    @property
-    def topology(self) -> Topology | None:
-        """The graph that messages go over, if they do."""
-
-    @property
-    def share(self) -> float:
-        """The share of all ranks with which this one shares what it learns, itself included."""
-
-    @property
-    def ways(self) -> dict[int, str]:
-        """How messages go to each out-neighbour: inline, background or device."""
-
-    def average_gradient(self, grad: torch.Tensor, enough: bool = False) -> bool:
-        """Act on the flat gradient (n,) before the learner uses it."""
-
-    def step(self, agent_steps: int) -> bool:
-        """Act on the parameters after the learner's update; whether they were replaced as they were not finite."""
-
-    def publish(self) -> None:
-        """Send what the last step has left to a device, as far as that is done. Never waits."""
-
-    def agree(self, stop: bool) -> bool:
-        """Whether this rank ends now, given whether it wants to."""
-
-    def go_on_from(self, update: int, heard: Mapping[int, int]) -> None:
-        """Count from `update` on; `heard` has the update of the last message of in-neighbours."""
-
-    def give_up(self) -> None:
-        """Let the others end too, as this rank takes no further step."""
-
-    def finish(self) -> None:
-        """Say that this rank's last update is done."""
-
-    def arrived(self) -> bool:
-        """Whether all that this rank has sent has arrived."""
-
-    def free(self) -> None:
-        """Release what is held. Collective."""
-
-
 class NoExchange:
-    """Independent agents, from the same initial parameters."""
+    """Independent agents, from the same initial parameters. Making it is collective.
+
+    Its members are those that training uses of every exchange.
+
+    Attributes:
+        synchronous: Whether all ranks advance update by update.
+        topology: The graph that messages go over, if they do.
+        share: The share of all ranks with which this one shares what it learns, itself included.
+        counters: Sums since the start of the run, and the state after the last update.
+        in_neighbours: The ranks that send to this one.
+        heard: The in-neighbours, and the rank that stands in for lost ones.
+        ways: How messages go to each out-neighbour.
+    """
 
     synchronous = False
     topology = None
@@ -205,3 +162,7 @@ class AllReduce(NoExchange):
         if not self._all_stop:
             self._stop = (self._comm.size + 1) ** (1 + self.interrupted)
             self.average_gradient(self._flat.grad.zero_())
+
+
+Exchange: TypeAlias = NoExchange | AllReduce | Gossip
+"""One rank's part in the exchange."""

@@ -14,6 +14,7 @@ from gala_mpi.gossip.flat import Flat, FlatArray
 from gala_mpi.gossip.moments import NONE, Moments, check_moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
 from gala_mpi.gossip.topology.shared_topology import known_here
+from gala_mpi.gossip.traffic import WIRES
 from gala_mpi.self_check import check_kernels
 
 if TYPE_CHECKING:
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
     from gala_mpi.gossip.cuda.driver import Device
 
-WIRES = ("float32", "bfloat16", "float16")
 ALLOWED = {
     "wire": WIRES,
     "delivery": ("auto", "inline", "background", "device"),

@@ -47,14 +47,14 @@ from gala_mpi.gossip.consensus import (
     store_buffers,
 )
 from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.given import WIRES, given_to_gossip, share_parameters
+from gala_mpi.gossip.given import given_to_gossip, share_parameters
 from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.membership.news import SHORTEST_ROUND_S
 from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
 from gala_mpi.gossip.topology.shared_topology import told_by_rank_0
-from gala_mpi.gossip.traffic import ExchangeCounters
+from gala_mpi.gossip.traffic import WIRES, ExchangeCounters
 from gala_mpi.gossip.transport.mailbox import About
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.collective import ClosedTogether, alike_on_all_ranks

@@ -23,13 +23,14 @@ import numpy.typing as npt
 
 from gala_mpi import _native
 from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.given import WIRES
 from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.moments import NONE, Appendix, Moments
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailbox import About, Delivery, Message
 
+# A message names the type of its parameters by its place here.
+WIRES = ("float32", "bfloat16", "float16")
 AGE, DISTANCE = attrgetter("message_age_s"), attrgetter("distance")
 log = logging.getLogger(__name__)
 

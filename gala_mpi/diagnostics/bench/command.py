@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 from gala_mpi import __version__, output
-from gala_mpi.diagnostics.doctor.peers import Watch, check_deadline, is_stray
+from gala_mpi.diagnostics.doctor.peers import Deadline, check_deadline, is_stray
 from gala_mpi.errors import ConfigError, UsageError, at_home, check_writable, reaching
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_OK
 from gala_mpi.files import write_file
@@ -83,12 +83,12 @@ class BenchOptions:
         check_deadline(self.deadline_s)
 
 
-def start_watch(deadline_s: float) -> Watch:
+def start_watch(deadline_s: float) -> Deadline:
     """Start the command's deadline."""
-    return Watch("gala-mpi bench", deadline_s)
+    return Deadline("gala-mpi bench", deadline_s)
 
 
-def run(options: BenchOptions, comm: Intracomm, watch: Watch) -> int:
+def run(options: BenchOptions, comm: Intracomm, watch: Deadline) -> int:
     """Measure, report on rank 0, and return the exit code. Collective."""
     # Not at the top: that import starts MPI.
     from gala_mpi.mpi.window import library_version, node_leaders
@@ -150,7 +150,7 @@ def _check_memory(options: BenchOptions, topology: Topology, comm: Intracomm, li
 
 
 def _measure(
-    options: BenchOptions, topology: Topology, comm: Intracomm, watch: Watch, *, one_node: bool
+    options: BenchOptions, topology: Topology, comm: Intracomm, watch: Deadline, *, one_node: bool
 ) -> list[dict[str, Any]]:
     """Return the figures of each size on rank 0, as the JSON has them, and nothing elsewhere. Collective."""
     # Only now: torch takes seconds to import, and a bad option should be reported at once.

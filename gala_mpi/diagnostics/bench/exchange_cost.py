@@ -47,7 +47,7 @@ from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.window import Window
 
 if TYPE_CHECKING:
-    from gala_mpi.diagnostics.doctor.peers import Watch
+    from gala_mpi.diagnostics.doctor.peers import Deadline
     from gala_mpi.gossip.topology import Topology
 
 REST_S = 0.0005
@@ -87,7 +87,7 @@ class Measurement:
         topology: Topology,
         delivery: str,
         with_gloo: bool,
-        watch: Watch,
+        watch: Deadline,
     ) -> None:
         self._comm = comm
         self._wire = wire

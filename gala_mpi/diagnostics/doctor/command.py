@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi import output
 from gala_mpi.diagnostics.doctor import exchange, gpu_checks, links, node_checks
-from gala_mpi.diagnostics.doctor.peers import Peers, Tag, Watch, check_deadline, is_stray
+from gala_mpi.diagnostics.doctor.peers import Deadline, Messenger, Tag, check_deadline, is_stray
 from gala_mpi.errors import ConfigError, UsageError, at_home
 from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology, with_edges
@@ -63,18 +63,18 @@ class DoctorOptions:
         check_deadline(self.deadline_s)
 
 
-def start_watch(deadline_s: float) -> Watch:
+def start_watch(deadline_s: float) -> Deadline:
     """Start the command's deadline."""
-    return Watch("gala-mpi doctor", deadline_s)
+    return Deadline("gala-mpi doctor", deadline_s)
 
 
-def run(options: DoctorOptions, comm: Intracomm, watch: Watch) -> int:
+def run(options: DoctorOptions, comm: Intracomm, watch: Deadline) -> int:
     """Examine the job, report on rank 0, and return the exit code, which is the same on all ranks. Collective."""
     # First of all: a watch that has expired counts its grace from here, where MPI's start has left the ranks in step.
     watch.doing = "checking the options"
     if is_stray(comm):
         return EXIT_ERROR
-    peers = Peers(comm, watch)
+    peers = Messenger(comm, watch)
     nodes: Sequence[str] = ()
     responsive = True
     if options.probe_gpu_put is not None:
@@ -108,7 +108,7 @@ class Examination:
         responsive: Whether all ranks and links have answered so far.
     """
 
-    def __init__(self, options: DoctorOptions, peers: Peers) -> None:
+    def __init__(self, options: DoctorOptions, peers: Messenger) -> None:
         self._options = options
         self._peers = peers
         self._watch = peers.watch
@@ -285,7 +285,7 @@ class Examination:
         self._findings += gpu_checks.judge_gpu_links({rank: answer[1] for rank, answer in enumerate(answers) if answer})
 
 
-def _end_all(comm: Intracomm, watch: Watch) -> None:
+def _end_all(comm: Intracomm, watch: Deadline) -> None:
     """End a job in which MPI_Finalize would wait for ranks that do not answer: rank 0 does, the others wait for it."""
     if comm.rank == 0:
         # Not at once: a launcher may drop what it has not forwarded yet.

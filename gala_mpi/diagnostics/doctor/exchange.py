@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.diagnostics.doctor.peers import Peers, Tag
+from gala_mpi.diagnostics.doctor.peers import Messenger, Tag
 from gala_mpi.files import first_line
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.mpi.library import ANOTHER_TRANSPORT
@@ -39,7 +39,7 @@ class ExchangeReport:
     error: str = ""
 
 
-def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
+def try_exchange(peers: Messenger, graph: Topology) -> tuple[list[Finding], bool]:
     """The findings, on rank 0; and on all ranks whether MPI can still be used. Collective."""
     # Not at the top: that import starts MPI.
     from gala_mpi.gossip.gossip import Gossip
@@ -65,7 +65,7 @@ def try_exchange(peers: Peers, graph: Topology) -> tuple[list[Finding], bool]:
     return _collect(peers, report)
 
 
-def _run(gossip: Gossip, peers: Peers) -> ExchangeReport:
+def _run(gossip: Gossip, peers: Messenger) -> ExchangeReport:
     """Take steps until every rank has its messages, or has given up."""
     mixed = {neighbour.rank: 0 for neighbour in gossip.in_neighbours}
     wait_limit_s = peers.watch.wait_limit_s()
@@ -89,7 +89,7 @@ def _run(gossip: Gossip, peers: Peers) -> ExchangeReport:
     return ExchangeReport(mixed, gossip.stuck_s > min(STUCK_AFTER_S, wait_limit_s / 2))
 
 
-def _collect(peers: Peers, mine: ExchangeReport) -> tuple[list[Finding], bool]:
+def _collect(peers: Messenger, mine: ExchangeReport) -> tuple[list[Finding], bool]:
     """Rank 0's findings on the reports of all, and whether all are good."""
     reports = peers.gather(mine, Tag.EXCHANGE_REPORT, peers.watch.left_s() / 2)
     found = judge({rank: report for rank, report in enumerate(reports) if report is not None})

@@ -34,7 +34,7 @@ from gala_mpi.train.machine.findings import FAIL, OK, Finding
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.diagnostics.doctor.peers import Watch
+    from gala_mpi.diagnostics.doctor.peers import Deadline
 
 OPTION = "probe_gpu_put"
 # Libraries have other protocols for small messages than for large ones.
@@ -62,7 +62,7 @@ class NextNode:
         return [self._targets[rank]]
 
 
-def probe(comm: Intracomm, record: Path, nbytes: int, watch: Watch) -> Finding:
+def probe(comm: Intracomm, record: Path, nbytes: int, watch: Deadline) -> Finding:
     """Try messages of up to `nbytes`, and write the `record` if all arrive. Collective; all ranks get the finding.
 
     Raises UsageError, on all ranks, if the record is there already or cannot be written.
@@ -90,7 +90,7 @@ def _write(record: Path, text: str) -> None:
         write_new_file(record, text.encode())
 
 
-def _failure(comm: Intracomm, largest_bytes: int, watch: Watch) -> str:
+def _failure(comm: Intracomm, largest_bytes: int, watch: Deadline) -> str:
     """What went wrong on some rank; empty if nothing did. Collective."""
     progress_thread = ProgressThread(comm)
     device, lacks = gpu_or_lack(progress_thread.node_rank(comm.rank))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from gala_mpi.diagnostics.doctor.peers import Peers, Tag
+from gala_mpi.diagnostics.doctor.peers import Messenger, Tag
 from gala_mpi.mpi.library import family
 from gala_mpi.mpi.threads import join_fully
 from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
@@ -121,7 +121,7 @@ def no_room(findings: Iterable[Finding], edges: Iterable[Edge], nodes: Sequence[
     return ""
 
 
-def measure(peers: Peers, rounds: Sequence[Sequence[Edge]], threaded: bool) -> Measured:
+def measure(peers: Messenger, rounds: Sequence[Sequence[Edge]], threaded: bool) -> Measured:
     """The links that begin at this rank, round after round. Collective.
 
     Without threads in MPI a link that does not answer can be ended by the watch only.
@@ -183,7 +183,7 @@ class _Windows:
         self._of_all.free()
 
 
-def _serve(peers: Peers, origin: int, wait_limit_s: float) -> None:
+def _serve(peers: Messenger, origin: int, wait_limit_s: float) -> None:
     """Be the target: stay inside MPI, except for the seconds that the origin asks for."""
     while True:
         came, silence_s = peers.receive(origin, Tag.SILENCE, wait_limit_s, spin=True)
@@ -192,7 +192,7 @@ def _serve(peers: Peers, origin: int, wait_limit_s: float) -> None:
         time.sleep(silence_s)
 
 
-def _probe(peers: Peers, windows: _Windows, target: int, wait_limit_s: float, threaded: bool) -> Link:
+def _probe(peers: Messenger, windows: _Windows, target: int, wait_limit_s: float, threaded: bool) -> Link:
     """Be the origin, in a thread of its own that may be given up."""
     origin = peers.comm.rank
     results: list[Link] = []
@@ -218,7 +218,7 @@ def _probe(peers: Peers, windows: _Windows, target: int, wait_limit_s: float, th
     return Link(origin, target, windows.shared(origin, target), failure=failure)
 
 
-def _timings(peers: Peers, windows: _Windows, target: int) -> Link:
+def _timings(peers: Messenger, windows: _Windows, target: int) -> Link:
     payload, origin = np.ones(PAYLOAD_BYTES, np.uint8), peers.comm.rank
     window, number = windows.towards(origin, target)
 
@@ -253,7 +253,7 @@ def _repeat(timed: Callable[[], float], times: int) -> list[float]:
     return found
 
 
-def clock_offset(peers: Peers, other: int) -> tuple[float, float] | None:
+def clock_offset(peers: Messenger, other: int) -> tuple[float, float] | None:
     """Seconds by which the clock of rank `other` is ahead of rank 0's, and the error bound; None: no answer.
 
     The shortest of some round trips bounds the error by half of it (Cristian, Probabilistic clock
@@ -271,7 +271,7 @@ def clock_offset(peers: Peers, other: int) -> tuple[float, float] | None:
     return estimate_offset(trips)
 
 
-def answer_clock(peers: Peers) -> None:
+def answer_clock(peers: Messenger) -> None:
     """Tell rank 0 the time, until it has asked often enough."""
     while True:
         came, continues = peers.receive(0, Tag.CLOCK, peers.watch.left_s(), spin=False)

@@ -67,7 +67,7 @@ def is_stray(comm: Intracomm) -> bool:
     return comm.size == 1 and launched.size > 1 and bool(launched.rank)
 
 
-class Watch:
+class Deadline:
     """The deadline of the whole command: a thread that ends the process, and says what it was `doing`.
 
     It is started before MPI, whose start may hang or crash too.
@@ -106,10 +106,10 @@ class Watch:
         _native.exit_rank(EXIT_ERROR)
 
 
-class Peers:
+class Messenger:
     """Messages of Python objects between rank 0 and the others; `silent` are those that did not answer rank 0."""
 
-    def __init__(self, comm: Intracomm, watch: Watch) -> None:
+    def __init__(self, comm: Intracomm, watch: Deadline) -> None:
         self.comm, self.watch = comm, watch
         self.silent: set[int] = set()
         self._unsent: list[Request] = []

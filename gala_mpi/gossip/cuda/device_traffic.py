@@ -44,11 +44,10 @@ import torch
 from gala_mpi.gossip.cuda.device_put import DevicePuts
 from gala_mpi.gossip.cuda.device_slots import DEVICE_TIMEOUT_S, DeviceSlots
 from gala_mpi.gossip.cuda.driver import Device, Done
-from gala_mpi.gossip.given import WIRES
 from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
 from gala_mpi.gossip.moments import NONE, Appendix, Moments
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.traffic import Traffic
+from gala_mpi.gossip.traffic import WIRES, Traffic
 from gala_mpi.gossip.transport.mailbox import ON_DEVICE
 from gala_mpi.mpi.waiting import wait_until
 

@@ -31,7 +31,7 @@ import numpy as np
 
 from gala_mpi import _native
 from gala_mpi.gossip.membership.shared_rows import Rows, merge
-from gala_mpi.gossip.transport.background import End
+from gala_mpi.gossip.transport.background import MailboxEnd
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.window import WORD_BYTES, Bytes, Window
 
@@ -61,7 +61,7 @@ class Slot:
         return merge(rows, found.view(np.int64).reshape(rows.shape))
 
 
-class Call(End):
+class Call(MailboxEnd):
     """The way to the slot of `target`. The learner appends to `waiting`; the progress thread alone takes from it."""
 
     def __init__(self, window: Window, target: int) -> None:

@@ -160,7 +160,7 @@ def slot_bytes(capacity: int) -> int:
     return HEADER_BYTES + capacity + WORD_BYTES
 
 
-class End:
+class MailboxEnd:
     """A mailbox's end that the progress thread carries for. It has one message under way at most, and never waits."""
 
     def __init__(self, window: Window) -> None:
@@ -195,7 +195,7 @@ class End:
         return not self._puts
 
 
-class BackgroundOutbox(End):
+class BackgroundOutbox(MailboxEnd):
     """The sending end of a mailbox whose messages the progress thread carries; see `mailbox.Delivery`.
 
     slot, answer: offsets of the slot in the window of `target`, and of the answer in this rank's own. `slot`, `publish`
@@ -307,7 +307,7 @@ class BackgroundOutbox(End):
             self._sent_at_s = time.monotonic()
 
 
-class BackgroundInbox(End):
+class BackgroundInbox(MailboxEnd):
     """The receiving end of a mailbox whose messages the progress thread takes from the window; see `mailbox.Inbox`.
 
     slot, answer: offsets of the slot in this rank's own window, and of the answer in that of `source`. `heed`,

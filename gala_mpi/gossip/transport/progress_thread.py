@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from gala_mpi.gossip.transport.background import BackgroundOutbox, End
+from gala_mpi.gossip.transport.background import BackgroundOutbox, MailboxEnd
 from gala_mpi.mpi.threads import join_fully
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import (
@@ -55,7 +55,7 @@ SETTLE_S = 10.0
 log = logging.getLogger(__name__)
 
 
-AnyEnd = TypeVar("AnyEnd", bound=End)
+AnyEnd = TypeVar("AnyEnd", bound=MailboxEnd)
 
 
 class Peer:
@@ -66,12 +66,12 @@ class Peer:
 
     def __init__(self, rank: int, pings: Window | None) -> None:
         self.rank, self._pings = rank, pings
-        self.ends: tuple[End, ...] = ()
+        self.ends: tuple[MailboxEnd, ...] = ()
         self._word = np.zeros(1, np.int64)
         self._ping: Request | None = None
         self._again_at_s = 0.0
 
-    def add(self, end: End) -> None:
+    def add(self, end: MailboxEnd) -> None:
         """Carry for one end more."""
         self.ends = (*self.ends, end)
 

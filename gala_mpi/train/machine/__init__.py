@@ -1,1 +1,1 @@
-"""Facts about the machine and its MPI library, and the checks that every run begins with (`preflight`)."""
+"""Checks of the launcher, the cores, the shared memory and the GPU, which training makes at its start."""

@@ -25,7 +25,8 @@ TCP = {
 
 # An exchange is a message taken and verified whole. Over its sizes each transport makes 20,000 or more.
 IN_SHARED_MEMORY = {2: 7000, 3: 7000, 5: 7000}
-OVER_TCP = {2: 10_000, 3: 5000, 5: 5000}
+# Over TCP each operation spins until its target runs, which is cheapest where no rank waits for a core.
+OVER_TCP = {2: 16_000, 3: 2000, 5: 2000}
 assert min(sum(IN_SHARED_MEMORY.values()), sum(OVER_TCP.values())) >= 20_000
 
 
