@@ -13,6 +13,7 @@ from mpi4py import MPI
 from gala_mpi import _native
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.gossip.given import share_parameters
+from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.membership.neighbours import InNeighbour
 from gala_mpi.gossip.moments import NONE, Moments, merge
 from gala_mpi.gossip.parameters import FlatParameters

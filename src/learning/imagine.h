@@ -16,7 +16,7 @@ struct layers {
     enum activation activation;
 };
 
-/* `world.Plant`. A window has the sensors, so many of their `changes`, and so many `actions`. */
+/* `world.Dynamics`. A window has the sensors, so many of their `changes`, and so many `actions`. */
 struct plant {
     size_t sensors, actuators, changes, actions;
     struct layers network;
@@ -28,7 +28,7 @@ static inline size_t window_of(const struct plant *plant)
     return (1 + plant->changes) * plant->sensors + plant->actions * plant->actuators;
 }
 
-/* `world.Curves` */
+/* `world.CostCurves` */
 struct curves {
     const float *slopes, *curvatures, *kinks, *corners;
     float bias;
@@ -40,7 +40,7 @@ enum operation {
     OP_NEGATIVE, OP_ABS, OP_SQRT, OP_EXP, OP_LOG, OP_SIN, OP_COS, OP_TANH, OP_LOAD
 };
 
-/* `program.Program`, or None at a `length` of 0. `scratch` has 2 * IMAGINED_ROWS floats for each instruction. */
+/* `program.RewardProgram`, or None at a `length` of 0. `scratch` has 2 * IMAGINED_ROWS floats for each instruction. */
 struct program {
     size_t length;
     const int64_t *codes;
@@ -48,7 +48,7 @@ struct program {
     float fallback, *scratch;
 };
 
-/* `world.Reward`, of so many `terms`. */
+/* `world.RewardModel`, of so many `terms`. */
 struct reward {
     size_t terms;
     struct layers network;

@@ -1,4 +1,4 @@
-/* `program.Program.of` and its gradient, on a block of ROWS rows. */
+/* `program.RewardProgram.of` and its gradient, on a block of ROWS rows. */
 #ifndef GALA_MPI_PROGRAM_H
 #define GALA_MPI_PROGRAM_H
 

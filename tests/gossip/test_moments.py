@@ -10,11 +10,10 @@ import numpy as np
 import pytest
 
 from gala_mpi.gossip.flat import FlatArray
-from gala_mpi.gossip.given import WIRES
 from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours
 from gala_mpi.gossip.moments import merge
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.gossip.traffic import Traffic
+from gala_mpi.gossip.traffic import WIRES, Traffic
 from gala_mpi.learning.policies.normalisation import RunningStatistics
 
 

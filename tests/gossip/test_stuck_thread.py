@@ -22,7 +22,7 @@ STUCK, MUTE = PLANTED.format("time.sleep(3600)"), PLANTED.format("None")
 # The run ends once rank 1 has said anything of rank 0.
 UNTIL_NAMED = """
 import logging, pathlib
-from gala_mpi.train.control.stopping import Stopping
+from gala_mpi.train.control.stopping import StopRule
 named, record = pathlib.Path("named"), logging.getLogRecordFactory()
 def noting(*args, **options):
     made = record(*args, **options)
@@ -30,7 +30,7 @@ def noting(*args, **options):
         named.touch()
     return made
 logging.setLogRecordFactory(noting)
-Stopping.wanted = lambda self: named.exists()
+StopRule.wanted = lambda self: named.exists()
 """
 
 
