@@ -160,10 +160,3 @@ def _parse(code: ModuleType | FunctionType | type) -> ast.AST | None:
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:
             del node.body[0]
     return tree
-
-
-def check_unedited(run: Any, name: str) -> dict[str, str]:
-    """Call `evaluation.policy.check_unedited`, until its callers import that."""
-    from gala_mpi.evaluation import policy
-
-    return policy.check_unedited(run, name)

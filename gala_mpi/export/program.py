@@ -253,7 +253,7 @@ def _make_verified(
     program = TorchProgram(export.policy, stages, masked=bool(export.config.environment.action_masks))
     inputs = program.examples()
     try:
-        with _silence():
+        with silence():
             data = serialise(trace(program, inputs), program)
         results = dict(zip(program.output_names, run(data, inputs), strict=True))
     except Exception as error:
@@ -303,7 +303,7 @@ def to_onnx(traced: torch.export.ExportedProgram, program: TorchProgram) -> byte
 
 
 @contextlib.contextmanager
-def _silence() -> Iterator[None]:
+def silence() -> Iterator[None]:
     """Hide what the exporter prints, such as the libraries that it could use. What it raises is passed on."""
     before = logging.root.manager.disable
     logging.disable(logging.WARNING)

@@ -184,7 +184,9 @@ def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
     assert still_open == [0, 2, 2, 0]
 
 
-@pytest.mark.parametrize("failing", ["eval.report.as_text", "cases.Tables.add_stress_test"])
+@pytest.mark.parametrize(
+    "failing", ["gala_mpi.evaluation.eval.command.as_text", "gala_mpi.evaluation.cases.Tables.add_stress_test"]
+)
 def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
     class Listening(Alone):
         def allgather(self, value):
@@ -195,7 +197,7 @@ def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
         raise UsageError("the task file is gone")
 
     heard = []
-    monkeypatch.setattr(f"gala_mpi.evaluation.{failing}", refuse)
+    monkeypatch.setattr(failing, refuse)
     with pytest.raises(UsageError):
         evaluate(*QUICK, "--stress", comm=Listening())
     assert "is gone" in str(heard[-1])

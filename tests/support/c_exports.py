@@ -82,17 +82,20 @@ def exported(folder, seen, taken, given, seed=0):
 
 def torch_files(program, suffixes=(".pt2", ".onnx")):
     """Trace the program once, and yield a function for each format that runs its file on arrays by their names."""
-    traced = torch_formats.trace(program, program.examples())
-    for suffix in suffixes:
+    with torch_formats.silence():
+        traced = torch_formats.trace(program, program.examples())
+        serialisers = {".pt2": torch_formats.to_pt2, ".onnx": torch_formats.to_onnx}
+        files = {suffix: serialisers[suffix](traced, program) for suffix in suffixes}
+    for suffix, data in files.items():
         if suffix == ".pt2":
-            module = torch.export.load(io.BytesIO(torch_formats.to_pt2(traced, program))).module()
+            module = torch.export.load(io.BytesIO(data)).module()
 
             def outputs(given, module=module):
                 return [one.detach().numpy() for one in module(*map(torch.from_numpy, given.values()))]
         else:
             import onnxruntime
 
-            outputs = partial(onnxruntime.InferenceSession(torch_formats.to_onnx(traced, program)).run, None)
+            outputs = partial(onnxruntime.InferenceSession(data).run, None)
         yield lambda given, outputs=outputs: dict(zip(program.output_names, outputs(given), strict=True))
 
 

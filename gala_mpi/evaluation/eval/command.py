@@ -20,7 +20,8 @@ from gala_mpi import output
 from gala_mpi.envs.pictures import Camera
 from gala_mpi.errors import ConfigError, UsageError, at_home, check_writable
 from gala_mpi.evaluation.cases import Assignment, SensorSpreads, Tables, pooled_deviations
-from gala_mpi.evaluation.eval import report, time_series
+from gala_mpi.evaluation.eval.report import as_csv, as_json, as_text, tests_as_text
+from gala_mpi.evaluation.eval.time_series import draw_plot, trace_as_csv
 from gala_mpi.evaluation.eval.video import EpisodeViewer, find_display
 from gala_mpi.evaluation.evaluator import Case, CaseResult, Deadlines, Observer
 from gala_mpi.evaluation.protocol import Job, PlayOptions, prepare
@@ -204,9 +205,9 @@ class _EvaluatingRank:
         results = conclude(self._job, parts)
         viewed = self._viewer.episode if self._viewer else None
         if not options.json:
-            output.say(report.as_text(self._reported_job, results, viewed, options.video))
+            output.say(as_text(self._reported_job, results, viewed, options.video))
         elif not self._has_further_cases:
-            output.say(report.as_json(self._reported_job, results))
+            output.say(as_json(self._reported_job, results))
         is_written = _write_files(options, results) and (viewed is not None or options.video is None)
         store_warnings(self._job, self._warning_log.texts)
         return results, is_written
@@ -242,8 +243,7 @@ class _EvaluatingRank:
             if not (isinstance(test, ConditionTest) and self._options.condition):
                 store_stress_test(self._job, results, test)
         store_warnings(self._job, self._warning_log.texts)
-        as_json = self._options.json
-        output.say(report.as_json(self._reported_job, results, tests) if as_json else report.tests_as_text(tests))
+        output.say(as_json(self._reported_job, results, tests) if self._options.json else tests_as_text(tests))
 
     def _plan_tables(self, results: Sequence[Evaluation], spreads: Sequence[SensorSpreads]) -> Tables:
         tables = Tables(self._job, self._runner.plain, results)
@@ -260,11 +260,11 @@ def _write_files(options: EvalOptions, results: Sequence[Evaluation]) -> bool:
     """Write the files that were asked for, and return whether all could be."""
     contents = {}
     if options.csv:
-        contents[options.csv] = report.as_csv(results).encode()
+        contents[options.csv] = as_csv(results).encode()
     if options.trace:
-        contents[options.trace] = time_series.trace_as_csv(results)
+        contents[options.trace] = trace_as_csv(results)
     if options.plot:
-        contents[options.plot] = time_series.draw_plot(results, options.plot.suffix)
+        contents[options.plot] = draw_plot(results, options.plot.suffix)
     if (first := results[0].episodes[0].trajectory) and first.left_out:
         log.warning("--plot and --trace show only the first %d numbers of an observation", len(first.observations))
     is_written = True
