@@ -1,5 +1,6 @@
 """The runner's scores mean what they say, its lists are read right, and its queue makes each run once."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -197,7 +198,8 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
     out = tmp_path / "out"
     with FileLock(work_folder(out) / f"{with_version(read_list(path)[1]).key}.lock"):
         done = run_suite(out, path, "--figure", tmp_path / "curves.svg")
-    assert done.returncode == 2 and "failing: setpoint, seed 1: failed" in done.stderr, done.stderr
+    failed = re.findall("(?m)^(.*): failed with", done.stderr)
+    assert (done.returncode, failed) == (2, ["failing: setpoint, seed 1"]), done.stderr
     curve, goal, handed, chain, compared, auto = read(out)
     assert [steps for steps, _ in curve.curve] == [64, 128, 256] and curve.curve[-1][1] == curve.mean_return
     assert goal.get("reached") and goal.steps == 64 and goal.get("seconds") >= 0

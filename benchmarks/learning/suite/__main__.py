@@ -113,8 +113,8 @@ def refuse_mixing(planned: Sequence[Run], selected: Sequence[Run], out: Path) ->
 
 def report(results: Sequence[Run], measures: Sequence[str]) -> str:
     """Return the tables of some results: scores where a task has them, and otherwise returns and measures."""
-    scored = []
-    others = []
+    scored: list[Run] = []
+    others: list[Run] = []
     for run in results:
         is_scored = find_task(run.task).has_score and not run.measures and not measures
         (scored if is_scored else others).append(run)

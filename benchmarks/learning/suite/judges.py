@@ -153,7 +153,8 @@ def judge_untrained(run: Run, built: Path) -> Run:
 def _judge_by_eval(run: Run, folder: Path, keywords: dict[str, Any]) -> Run:
     """Run the default episodes of `gala-mpi eval`. The measures are about the first actuator, and the baselines."""
     shared = {name: keywords[name] for name in SHARED_KEYWORDS if name in keywords}
-    evaluation = gala_mpi.evaluate(folder, baseline=list(find_task(run.task).baselines), **shared)
+    baselines = [pkgutil.resolve_name(name) if ":" in name else name for name in find_task(run.task).baselines]
+    evaluation = gala_mpi.evaluate(folder, baseline=baselines, **shared)
     measures = run.measures | vars(evaluation.actuators[0])
     for other in evaluation.baselines.values():
         measures[other.policy] = {"mean_return": other.mean_return, **vars(other.actuators[0])}

@@ -96,7 +96,8 @@ class Run:
     @property
     def budget(self) -> int:
         """The steps of all ranks together."""
-        return max(round(self.budget_factor * self.settings.get("total_steps", find_task(self.task).steps)), 1)
+        steps: int = self.settings.get("total_steps", find_task(self.task).steps)
+        return max(round(self.budget_factor * steps), 1)
 
     @property
     def score(self) -> float:

@@ -181,11 +181,11 @@ def _run_build(command: Sequence[str], folder: Path, needs: str) -> None:
 
 
 def _own_plant(name: str, *scoring: Any, held_out: bool = False) -> Task:
-    return Task(f"suite.plants:{name}", *scoring, held_out=held_out, controller=f"suite.plants:{name}.control")
+    return replace(Task(f"suite.plants:{name}", *scoring), held_out=held_out, controller=f"suite.plants:{name}.control")
 
 
 def _outside_plant(name: str, *scoring: Any, controller: str, package: str) -> Task:
-    return Task(f"suite.outside:{name}", *scoring, controller=f"suite.outside:{controller}", package=package)
+    return replace(Task(f"suite.outside:{name}", *scoring), controller=f"suite.outside:{controller}", package=package)
 
 
 TASKS = {

@@ -122,7 +122,7 @@ def earlier_keywords(run: Run, task: Task, folders: Folders) -> dict[str, Any]:
     keywords: dict[str, Any] = {}
     if task.prior_steps:
         # The rate is too low to learn.
-        recording = {"total_steps": task.prior_steps, "seed": run.seed, "record_transitions": True}
+        recording: dict[str, Any] = {"total_steps": task.prior_steps, "seed": run.seed, "record_transitions": True}
         recording |= {"algorithm": "ppo", "learning_rate": 1e-9, "epochs": 1}
         keywords["replay_from"] = [str(train_earlier(task, recording, folders))]
     first = dict(run.procedure.first)
@@ -168,7 +168,7 @@ def train_to_end(run: Run, out: Path, keywords: dict[str, Any], folders: Folders
     while True:
         starts += 1
         Preempted.left = round(run.procedure.preempt_steps / run.ranks)
-        place = {"resume" if exists(out / "config.toml") else "out": out}
+        place: dict[str, Any] = {"resume" if exists(out / "config.toml") else "out": out}
         try:
             return gala_mpi.train(**place, **keywords), starts
         except gala_mpi.TrainingInterrupted:
@@ -340,7 +340,7 @@ def main(scratch: Path, built: Path, out: Path) -> None:
     tempfile.tempdir = str(scratch)
     folders = Folders(scratch, built, work_folder(out))
     is_first = COMM_WORLD.rank == 0
-    origin = {"machine": machine(), "commit": find_commit()} if is_first else {}
+    origin: dict[str, Any] = {"machine": machine(), "commit": find_commit()} if is_first else {}
     for position, planned in enumerate(read(scratch / PLAN)):
         if exists(scratch / STOP):
             return

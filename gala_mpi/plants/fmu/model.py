@@ -38,7 +38,7 @@ class FmuModel(PlantModel):
 
     def __init__(self, section: FmuSection, timing: Timing) -> None:
         archive = Archive(Path(section.file))
-        interface = section.interface or next(iter(archive.interfaces))
+        interface: str = section.interface or next(iter(archive.interfaces))
         if interface not in archive.interfaces:
             raise ValueError(f"{archive.path.name} does not offer {interface}; delete the key interface")
         archive.check_platform(interface)
