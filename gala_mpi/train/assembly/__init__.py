@@ -1,1 +1,0 @@
-"""How the parts of a rank are made and checked. Start at `assemble`."""

@@ -1,1 +1,0 @@
-"""The callback interface, the state that it sees, and the built-in callbacks."""

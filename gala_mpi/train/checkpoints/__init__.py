@@ -1,1 +1,0 @@
-"""A rank's state into checkpoints, and back on a resume."""

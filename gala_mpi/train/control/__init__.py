@@ -1,1 +1,0 @@
-"""When a rank mixes, saves, sends heartbeats and stops."""

@@ -1,1 +1,0 @@
-"""What a run writes and shows: metrics, events, resource use and progress."""
