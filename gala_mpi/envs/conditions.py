@@ -1,4 +1,4 @@
-"""Operating conditions in training: which simulator has which, and that all fit one policy. Local.
+"""Operating conditions in training: which simulator has which, and that all fit one policy.
 
 A simulator keeps its condition for the whole job, since another mesh or model is costly to load. The job's simulators
 take the conditions of training in turn, by their indices. Those of an evaluation all have the first one, so an
@@ -22,7 +22,7 @@ from gala_mpi.units import count_of
 
 
 def in_condition(config: EnvironmentConfig, condition: Condition) -> EnvironmentConfig:
-    """The settings under which all simulators have this condition."""
+    """Return the settings under which all simulators have this condition."""
     return replace(config, condition=condition.texts, unseen_condition=())
 
 
@@ -51,7 +51,7 @@ def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
 
 
 def condition_lines(config: EnvironmentConfig, ranks: int) -> list[str]:
-    """What the start of a run on so many learning ranks says of its conditions."""
+    """Return what the start of a run says of its conditions. `ranks` is the number of learning ranks."""
     kind = kind_of(config)
     unseen = [one.name for one in kind.conditions() if one.unseen]
     trained = training_conditions(kind)
@@ -62,5 +62,5 @@ def condition_lines(config: EnvironmentConfig, ranks: int) -> list[str]:
         f"{one.name} ({count_of(len(indices[number :: len(trained)]), 'simulator')})"
         for number, one in enumerate(trained)
     ]
-    rest = f"; only for eval: {', '.join(unseen)}" if unseen else ""
-    return [f"conditions: {', '.join(shares)}{rest}"]
+    suffix = f"; only for eval: {', '.join(unseen)}" if unseen else ""
+    return [f"conditions: {', '.join(shares)}{suffix}"]

@@ -19,7 +19,7 @@ from gala_mpi.envs.finite import LARGEST_REWARD, flaws, surely_fit
 from gala_mpi.envs.lives import Lives
 from gala_mpi.envs.named_spaces import named
 from gala_mpi.envs.own_vector import OwnVectorEnv
-from gala_mpi.envs.restarts import Restart, Restarts, advised
+from gala_mpi.envs.restarts import Restart, Restarts, add_advice
 from gala_mpi.envs.rows import Info, LearningRules, RowVectorEnv, Stepped
 from gala_mpi.envs.seeding import keeping_globals, save_globals, seed_globals
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, arranged, part_names
@@ -91,9 +91,16 @@ class SimulatorsProtocol(Protocol):
         count = self.count // len(self.groups)
         return slice(group * count, (group + 1) * count)
 
+    # BEGIN OLD NAMES
+    def rest(self, paused: Bools) -> None:
+        """Old."""
+        self.pause(paused)
+
+    # END OLD NAMES
     def take_restarts(self) -> list[Restart]:
         """Return the restarts since the last call."""
-        events, self.restarts.events = self.restarts.events, []
+        events = self.restarts.events
+        self.restarts.events = []
         return events
 
     def reset(self, seed: int) -> Array:
@@ -102,10 +109,10 @@ class SimulatorsProtocol(Protocol):
     def step(self, actions: Array, group: int = 0) -> Step:
         """Take the rows `actions` (n, k) of a policy in the simulators of a group. The Step has only their rows."""
 
-    def take(self, taken: Array, group: int = 0) -> Step:
+    def take(self, actions: Array, group: int = 0) -> Step:
         """Step a group with actions (n, ...) in the environment's own units, which reach it unchanged."""
 
-    def rest(self, resting: Bools) -> None:
+    def pause(self, paused: Bools) -> None:
         """Pause the marked simulators, in an evaluation of one group. Their rows mean nothing."""
 
     def state(self) -> dict[str, Array] | None:
@@ -164,7 +171,7 @@ class RankSimulators(SimulatorsProtocol):
         self.arrange(part_names(self.observations.space))
         self.observations, self.actions = named(self.observations, self.actions, self.chain.signals)
         self.checks = FirstStepChecks(len(vectors), self.agents)
-        self.transcriber = None
+        self.transcriber: Transcriber | None = None
         self.supervisor = supervisor or Supervisor()
         self.isolated = False
         self._first: Array | None = None
@@ -174,7 +181,7 @@ class RankSimulators(SimulatorsProtocol):
         self._clip_rewards = one.rules.clip_rewards
         # The rows whose agent is absent, so that their next action is not taken.
         self._absent = np.zeros(self.count, np.bool_)
-        self._resting: Bools | None = None
+        self._paused: Bools | None = None
         self._all = np.ones(one.num_envs, np.bool_)
         self._ones = np.ones(one.num_envs, np.int64)
         # The number of each row's simulator.
@@ -222,11 +229,11 @@ class RankSimulators(SimulatorsProtocol):
         self.transcriber = old.transcriber
         self.checks.skip_bounds()
 
-    def rest(self, resting: Bools) -> None:
-        """In an evaluation of one group: mark the simulators that have no episode to play. Their rows mean nothing."""
+    def pause(self, paused: Bools) -> None:
+        """Pause the marked simulators, in an evaluation of one group. Their rows mean nothing."""
         (vector,) = self.groups
-        vector.rest(np.flatnonzero(resting).tolist())
-        self._resting = resting.repeat(self.agents)
+        vector.pause(np.flatnonzero(paused).tolist())
+        self._paused = paused.repeat(self.agents)
         self._early_reset = None
 
     def offer_masks(self, seed: int) -> bool:
@@ -248,7 +255,7 @@ class RankSimulators(SimulatorsProtocol):
             begun = early.begun
         else:
             begun = self.supervisor.reset(self.groups, self._firsts, seed)
-        observations = np.concatenate([shown for shown, _ in begun])
+        observations = np.concatenate([rows for rows, _ in begun])
         self._first = observations
         self._stand_ins = [observations[rows] for rows in self._rows]
         self._require_finite("observations", observations, self._numbers)
@@ -266,26 +273,26 @@ class RankSimulators(SimulatorsProtocol):
         """Take the rows `actions` (n, k) of a policy in the simulators of a group. The Step has only their rows."""
         return self.take(self.actions.decode(actions), group)
 
-    def take(self, taken: Array, group: int = 0) -> Step:
-        """As `step`, with actions (n, ...) in the environment's own units, which reach it unchanged."""
+    def take(self, actions: Array, group: int = 0) -> Step:
+        """Step a group with actions (n, ...) in the environment's own units, which reach it unchanged."""
         note_progress()
-        resting = self._resting
+        paused = self._paused
         if self._lives.fires:
-            taken = self._lives.with_fire(self.rows(group), taken)
+            actions = self._lives.with_fire(self.rows(group), actions)
         try:
             # An environment may change its action in place.
-            step = self._advance(taken.copy() if self.transcriber or resting is not None else taken, group)
+            step = self._advance(actions.copy() if self.transcriber or paused is not None else actions, group)
         except Exception as error:
             if self.supervisor.advice:
-                advised(error, self.supervisor.advice)
+                add_advice(error, self.supervisor.advice)
             raise
-        if resting is not None:
-            step.valid = step.valid & ~resting[self.rows(group)]
-            step.taken = taken
+        if paused is not None:
+            step.valid = step.valid & ~paused[self.rows(group)]
+            step.applied_actions = actions
         if self.transcriber:
-            step.transitions = self.transcriber.note(self.rows(group), taken, step.raw_rewards, step, step.finals)
-            if resting is not None:
-                self.transcriber.skipped[self.rows(group)] -= resting[self.rows(group)]
+            step.transitions = self.transcriber.note(self.rows(group), actions, step.raw_rewards, step, step.finals)
+            if paused is not None:
+                self.transcriber.skipped[self.rows(group)] -= paused[self.rows(group)]
         if self.checks.watches_steps:
             self.checks.after_step(self.observations, step.observations, self._views[group][0], group)
         return step
@@ -362,7 +369,9 @@ class RankSimulators(SimulatorsProtocol):
     def _finish(
         self, group: int, ended: Mapping[int, Mapping[str, float]], broken: Sequence[int] = ()
     ) -> list[Episode]:
-        """The episodes that have `ended`, by their index in the group. One that broke in its first step is none."""
+        """Finish the episodes that have `ended`, by their index in the group. One that broke in its first step is
+        dropped.
+        """
         episodes = []
         for index, values in ended.items():
             episode = self._totals.finish(self._firsts[group] + index, values, broken=index in broken)
@@ -380,7 +389,7 @@ class RankSimulators(SimulatorsProtocol):
             raise SimulatorError(f"simulator {numbers[row]} of this rank {text}{quoted}")
 
     def state(self) -> dict[str, Array] | None:
-        """All that the next step depends on, by names, or None if the simulators cannot be saved."""
+        """Return all that the next step depends on, by names, or None if the simulators cannot be saved."""
         state = None if self.supervisor.failed_resets.errors else simulator_state.save(self.groups)
         return None if state is None else state | {name: own.copy() for name, own in self._own_state().items()}
 
@@ -388,10 +397,10 @@ class RankSimulators(SimulatorsProtocol):
         """Take over what `state` gave, after a reset. Raises ValueError if it is that of other simulators."""
         own = self._own_state()
         for name, values in own.items():
-            found = state.get(name)
-            if found is None or found.shape != values.shape or found.dtype != values.dtype:
+            stored = state.get(name)
+            if stored is None or stored.shape != values.shape or stored.dtype != values.dtype:
                 raise ValueError("the state is not one of these simulators")
-            if not np.isfinite(found).all():
+            if not np.isfinite(stored).all():
                 raise ValueError(f"the state of {name} is not finite")
         simulator_state.restore(self.groups, {name: values for name, values in state.items() if name not in own})
         for name, values in own.items():
@@ -404,7 +413,7 @@ class RankSimulators(SimulatorsProtocol):
             "lives": self._lives.left,
             "resetting": self._absent,
             "fire_next": self._lives.fire_next,
-            **({"transcribed": self.transcriber.shown} if self.transcriber else {}),
+            **({"transcribed": self.transcriber.observations} if self.transcriber else {}),
         }
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Checks for values that are not finite, or too large: one such row would make all parameters so. Local."""
+"""Checks for values that are not finite, or too large: one such row would make all parameters so."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from gala_mpi.envs.spaces import Array, Observations
 # The square of a return, of many such rewards, is still far from what float32 cannot hold.
 LARGEST_REWARD = 1e15
 LARGEST_OBSERVATION = float(np.finfo(np.float32).max)
-# Up to so many values Python is faster than a reduction of NumPy.
+# Up to this many values Python is faster than a reduction of NumPy.
 FEW = 64
 
 
 def surely_fit(values: Array, largest: float = LARGEST_OBSERVATION) -> bool:
-    """A quick test for each step. If it fails, `flaws` decides."""
+    """Tell quickly, for each step, whether all values are finite and at most `largest`. If not, `flaws` decides."""
     if values.dtype.kind != "f":
         return True
     if largest == LARGEST_OBSERVATION and values.dtype.char == "f" and values.flags.c_contiguous:
@@ -29,7 +29,7 @@ def surely_fit(values: Array, largest: float = LARGEST_OBSERVATION) -> bool:
 
 
 def flaws(name: str, values: Array, observations: Observations) -> Iterator[tuple[int, str]]:
-    """Each row of `values` (N, ...) that does not fit, and what its simulator did. `name` says what they are."""
+    """Yield each row of `values` (N, ...) that does not fit, and what its simulator did. `name` says what they are."""
     largest = LARGEST_REWARD if name == "rewards" else LARGEST_OBSERVATION
     if surely_fit(values, largest):
         return

@@ -1,4 +1,4 @@
-"""The user's metrics: the last number that each episode gives for some keys of the environment's info. Local."""
+"""The user's metrics: the last number that each episode gives for some keys of the environment's info."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ DECLARED = "gala_mpi.metrics"
 
 
 def declared_keys(env: object) -> tuple[str, ...]:
-    """The metrics that an environment, such as a solver, declares."""
+    """Return the metrics that an environment, such as a solver, declares."""
     metadata = getattr(env, "metadata", None)
     return tuple(metadata.get(DECLARED, ())) if isinstance(metadata, Mapping) else ()
 
 
 class InfoValues:
-    """The values of `is_success` and of `keys` in the current episode of each row. A dot in a key enters a dict."""
+    """The user's metrics: the last values of `is_success` and of `keys` in the infos of each row's current episode.
+
+    A dot in a key enters a dict.
+    """
 
     def __init__(self, keys: Sequence[str] = ()) -> None:
         self._keys = info_keys(keys)
@@ -48,19 +51,21 @@ class InfoValues:
                     self._rows.setdefault(row, {})[key] = _number(column[row])
 
     def take(self, rows: range, *, keep: bool = False) -> dict[str, float]:
-        """An episode's finite values, as means over its agents' `rows`. Unless they are to `keep`, it ends."""
+        """Return an episode's finite values, as means over its agents' `rows`. Unless told to `keep` them,
+        forget them.
+        """
         if not self._rows:
             return {}
-        found: dict[str, list[float]] = {}
+        by_key: dict[str, list[float]] = {}
         for row in rows:
             for key, value in (self._rows.get if keep else self._rows.pop)(row, {}).items():
                 if math.isfinite(value):
-                    found.setdefault(key, []).append(value)
-        return {key: math.fsum(value / len(values) for value in values) for key, values in found.items()}
+                    by_key.setdefault(key, []).append(value)
+        return {key: math.fsum(value / len(values) for value in values) for key, values in by_key.items()}
 
 
 def _holder(info: object, key: str) -> tuple[Mapping[str, Any], str]:
-    """The mapping within `info` that would hold `key`, and the name there."""
+    """Return the mapping within `info` that would hold `key`, and the name there."""
     if not isinstance(info, (dict, Mapping)):
         return {}, key
     if key in info or "." not in key:
@@ -70,9 +75,9 @@ def _holder(info: object, key: str) -> tuple[Mapping[str, Any], str]:
 
 
 def _number(value: object) -> float:
-    """NaN for what is not one real number."""
+    """Convert a value to a float, which is NaN if it is not one real number."""
     try:
-        found = np.asarray(value)
+        array = np.asarray(value)
     except (TypeError, ValueError, RuntimeError):
         return math.nan
-    return float(found.item()) if found.size == 1 and found.dtype.kind in "biuf" else math.nan
+    return float(array.item()) if array.size == 1 and array.dtype.kind in "biuf" else math.nan

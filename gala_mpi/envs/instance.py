@@ -1,4 +1,4 @@
-"""The identity of a simulator: its index in the job, its seed and its working folder. Local."""
+"""The identity of a simulator: its index in the job, its seed and its working folder."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def temporary_root() -> Path:
 
 
 def is_temporary(folder: Path) -> bool:
-    """Whether an instance's folder lies in such a root."""
+    """Tell whether an instance's folder lies in a `temporary_root`."""
     return bool(TEMPORARY.fullmatch(folder.parent.parent.name))
 
 
@@ -61,7 +61,7 @@ class Instance:
         return path
 
     def fill(self, text: str) -> str:
-        """`text` with {index}, {seed} and {folder} replaced. {index+5000} adds a number; {{index}} stays {index}."""
+        """Replace {index}, {seed} and {folder} in `text`. {index+5000} adds a number, and {{index}} stays {index}."""
         return filled(text, self)
 
 
@@ -84,7 +84,7 @@ class Site:
     """After this time, a call in a plant's trial counts as hung if it takes far longer than any before."""
 
     def instance(self, number: int, restarts: int = 0) -> Instance:
-        """The rank's simulator of this number, after so many restarts."""
+        """Return the identity of the rank's simulator `number`, after it has been rebuilt `restarts` times."""
         seed = self.seed + number
         if restarts:
             # With its old seed it would run into the same failure.
@@ -112,31 +112,31 @@ _current: ContextVar[Making] = ContextVar("making")
 
 
 def current_instance() -> Instance:
-    """The simulator that is being made. Call it in an environment's factory, constructor or wrapper. Local.
+    """Return the simulator that is being made. Call it in an environment's factory, constructor or wrapper.
 
-    Outside gala-mpi, such as in a unit test of the environment, it is instance 0, with a folder
-    below the current directory.
+    Outside gala-mpi, such as in a unit test of the environment, it is instance 0, with a folder below the current
+    directory.
 
     Raises:
         RuntimeError: If it is called during the import of the environment, or in `reset` or `step`.
     """
-    if (found := _current.get(None)) is None and within_user_code():
+    if (made := _current.get(None)) is None and within_user_code():
         raise RuntimeError("call current_instance() in the environment's constructor or factory, and keep the result")
-    if found is None:
+    if made is None:
         return Instance()
-    found.asked = True
-    return found.instance
+    made.asked = True
+    return made.instance
 
 
 def instance_being_made() -> Instance:
-    """As `current_instance`, for gala-mpi's own use: the environment has not `asked`."""
-    found = _current.get(None)
-    return found.instance if found else Instance()
+    """Return the simulator that is being made, without noting that the environment has asked for it."""
+    made = _current.get(None)
+    return made.instance if made else Instance()
 
 
 @contextlib.contextmanager
 def making(instance: Instance) -> Iterator[Making]:
-    """Let `current_instance` give this one."""
+    """Let `current_instance` return `instance` within the block."""
     made = Making(instance)
     token = _current.set(made)
     try:

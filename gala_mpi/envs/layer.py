@@ -8,6 +8,7 @@ from typing import TypeVar
 from gala_mpi.envs.environments import Simulators, SimulatorsProtocol
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools, Episode, Step
+from gala_mpi.envs.transitions import Transcriber
 
 
 class Layer(SimulatorsProtocol):
@@ -24,7 +25,7 @@ class Layer(SimulatorsProtocol):
         self.checks = inner.checks
         self.supervisor = inner.supervisor
         self.isolated = inner.isolated
-        self.transcriber = None
+        self.transcriber: Transcriber | None = None
 
     @property
     def first(self) -> Array | None:
@@ -54,13 +55,13 @@ class Layer(SimulatorsProtocol):
         """Take the rows `actions` (n, k) of a policy in the simulators of a group."""
         return self._inner.step(actions, group)
 
-    def take(self, taken: Array, group: int = 0) -> Step:
+    def take(self, actions: Array, group: int = 0) -> Step:
         """Step a group with actions (n, ...) in the environment's own units."""
-        return self._inner.take(taken, group)
+        return self._inner.take(actions, group)
 
-    def rest(self, resting: Bools) -> None:
+    def pause(self, paused: Bools) -> None:
         """Pause the marked simulators."""
-        self._inner.rest(resting)
+        self._inner.pause(paused)
 
     def state(self) -> dict[str, Array] | None:
         """Return all that the next step depends on, by names, or None if the simulators cannot be saved."""

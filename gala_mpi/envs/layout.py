@@ -1,4 +1,4 @@
-"""The layout of a policy's inputs and outputs, which all ranks and all later uses of a run must share. Local.
+"""The layout of a policy's inputs and outputs, which all ranks and all later uses of a run must share.
 
 parts           names of the parts of an observation, in the order of a row
 flattened       the same of spaces that a wrapper flattens: their order can be checked, but not changed
@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 from gymnasium import spaces
 
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.environments import RankSimulators, Simulators
 from gala_mpi.envs.spaces import part_names
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.errors import ConfigError
@@ -21,20 +21,23 @@ Layout = dict[str, list[str]]
 
 
 def layout_of(simulators: Simulators, config: EnvironmentConfig) -> Layout:
-    """The layout that these simulators have."""
-    shown, taken = simulators.observations.unmasked.space, simulators.actions.space
+    """Return the layout that these simulators have."""
+    observation_space = simulators.observations.unmasked.space
+    action_space = simulators.actions.space
     bounds = []
-    if config.scale_actions and isinstance(taken, spaces.Box):
-        bounds = [f"{low:g} to {high:g}" for low, high in zip(taken.low.flat, taken.high.flat, strict=True)]
+    if config.scale_actions and isinstance(action_space, spaces.Box):
+        bounds = [
+            f"{low:g} to {high:g}" for low, high in zip(action_space.low.flat, action_space.high.flat, strict=True)
+        ]
     return {
-        "parts": part_names(shown) if isinstance(shown, spaces.Dict | spaces.Tuple) else [],
+        "parts": part_names(observation_space) if isinstance(observation_space, spaces.Dict | spaces.Tuple) else [],
         "flattened": list(simulators.chain.flattened),
         "action_bounds": bounds,
     }
 
 
 def spaces_of(simulators: Simulators) -> dict[str, object]:
-    """What must be equal for one policy to play in two environments, by name."""
+    """Return, by name, what must be equal for one policy to act in two environments."""
     return {
         "observation space": simulators.observations.space,
         "action space": simulators.actions.space,
@@ -50,10 +53,17 @@ def check_same_spaces(simulators: Simulators, expected: dict[str, object], whose
             raise ConfigError.because("env", f"its {name} is {here}, but {whose} has {there}; make them the same")
 
 
-def adopt(simulators: Simulators, config: EnvironmentConfig, layout: Layout, whose: str) -> list[str]:
-    """Give the simulators the `layout` that `whose` has, before their first reset; returns warnings.
+def adopt(simulators: RankSimulators, config: EnvironmentConfig, layout: Layout, whose: str) -> list[str]:
+    """Give the simulators a layout before their first reset, and return warnings.
 
-    Raises ConfigError if their parts have other names, or an order that cannot be changed.
+    Args:
+        simulators: They are rearranged in place.
+        config: Their settings.
+        layout: The layout to take over.
+        whose: What messages call its owner, such as "the run".
+
+    Raises:
+        ConfigError: Their parts have other names, or an order that cannot be changed.
     """
     own = layout_of(simulators, config)
     if odd := sorted(set(own["parts"]) ^ set(layout["parts"])):

@@ -1,4 +1,4 @@
-"""Episodes of several lives, of which the learner may see each as an episode of its own. Local."""
+"""Episodes of several lives, of which the learner may see each as an episode of its own."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Lives:
             self.left[rows] = info["lives"]
 
     def with_fire(self, rows: slice, actions: Array) -> Array:
-        """The actions (n,) of these rows, with FIRE where it is due."""
+        """Return the actions (n,) of these rows, with FIRE where it is due."""
         due = self.fire_next[rows]
         return np.where(due, FIRE, actions) if np.count_nonzero(due) else actions
 

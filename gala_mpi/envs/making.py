@@ -1,4 +1,4 @@
-"""Making the simulators of a rank, of whatever kind: in groups, in worker processes if there are to be any. Local."""
+"""Making the simulators of a rank, of whatever kind: in groups, in worker processes if there are to be any."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import math
 import shutil
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -71,7 +71,9 @@ def refused(env: str) -> Iterator[None]:
 
 
 def make_one(config: EnvironmentConfig, **given: Any) -> Env:
-    """One simulator with its wrappers, after `check_environment`. It is `given` these options beside --env-kwargs."""
+    """Make one simulator with its wrappers, after `check_environment`. It is `given` these options beside
+    --env-kwargs.
+    """
     return make_wrapped(kind_of(config), **given)
 
 
@@ -133,14 +135,14 @@ def _kept_apart(
     try:
         simulators = build(config, tries=False, verifies=isolated is None)
     except SharedStateError:
-        fault = "its instances disturb each other even in processes of their own, as through a file or a server"
-        remedy = "give each its own, by {folder} or {index} in --env-kwargs"
-        raise ConfigError.because("env", f"{config.env}: {fault}; {remedy}") from None
+        reason = "its instances disturb each other even in processes of their own, as through a file or a server"
+        hint = "give each its own, by {folder} or {index} in --env-kwargs"
+        raise ConfigError.because("env", f"{config.env}: {reason}; {hint}") from None
     except (SimulatorError, ConfigError) as error:
         reason = one_line(error) if isinstance(error, SimulatorError) else str(error).removeprefix("--env: ")
-        fault = f"its instances share state, such as global variables, but cannot have a process each ({reason})"
-        remedy = "define it in a module, or give --simulators 1"
-        raise ConfigError.because("env", f"{config.env}: {fault}; {remedy}") from error
+        reason = f"its instances share state, such as global variables, but cannot have a process each ({reason})"
+        hint = "define it in a module, or give --simulators 1"
+        raise ConfigError.because("env", f"{config.env}: {reason}; {hint}") from error
     simulators.isolated = True
     return simulators
 
@@ -242,7 +244,7 @@ def _with_enough_workers(config: EnvironmentConfig, most: int | None) -> Environ
 
 
 def _split(config: EnvironmentConfig) -> EnvironmentConfig:
-    """The settings with a group for each worker or outside program, as far as groups of equal size allow."""
+    """Return the settings with a group for each worker or outside program, as far as groups of equal size allow."""
     size = config.simulators // config.simulator_groups
     workers = min(config.workers, size)
     parts = math.gcd(size, workers)
@@ -274,7 +276,7 @@ def _make_all(
 
 
 def _advice(kind: Kind, restarts: Restarts, site: Site) -> str:
-    """What the error of a step says about restarts."""
+    """Return what the error of a step says about restarts."""
     if kind.traits.restart_advice is not None:
         return kind.traits.restart_advice
     return "" if restarts.limit or site.evaluation else RESTART_ADVICE
@@ -286,7 +288,7 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> R
         # MPI forbids forking after its start, and processes for light environments cost more than they give.
         return kind.make_vector(group)
     callables = pack_provided([config.env, *config.wrapper])
-    make = partial(_in_worker, kind, callables, stream, group.rendered, group.site, tries)
+    make = _WorkerRecipe(kind, replace(group, make_on_all_ranks=None), callables, stream, tries)
     tolerant = config.max_env_restarts != 0
     return WorkerVectorEnv(
         group.numbers,
@@ -299,27 +301,29 @@ def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> R
     )
 
 
-def _in_worker(
-    kind: Kind,
-    callables: bytes,
-    stream: tuple[int, ...],
-    rendered: bool,
-    site: Site,
-    tries: bool,
-    numbers: range,
-    restarts: Sequence[int],
-) -> SerialVectorEnv:
-    """The simulators of a rank that one of its workers steps, in the worker's process."""
-    own_stream = (*stream, numbers.start, *restarts[:1]) if stream else ()
-    seed_at_start(*own_stream)
-    unpack_provided(callables)
-    _import_code(kind.config)
-    kind.check()
-    # The user's modules may have loaded torch.
-    seed_at_start(*own_stream)
-    if tries and not restarts:
-        _try_two(kind.make_vector, site, numbers)
-    with kind.starting(map(site.instance, numbers, restarts or [0] * len(numbers))):
-        vector = kind.make_vector(Group(numbers, site, rendered=rendered, restarts=restarts, one_by_one=True))
-    assert isinstance(vector, SerialVectorEnv)
-    return vector
+@dataclass(frozen=True)
+class _WorkerRecipe:
+    """Makes a part of a rank's `group` in a worker. `callables` are those that the script has provided, packed."""
+
+    kind: Kind
+    group: Group
+    callables: bytes
+    stream: tuple[int, ...]
+    tries: bool
+
+    def __call__(self, numbers: range, restarts: Sequence[int]) -> SerialVectorEnv:
+        kind = self.kind
+        site = self.group.site
+        stream = (*self.stream, numbers.start, *restarts[:1]) if self.stream else ()
+        seed_at_start(*stream)
+        unpack_provided(self.callables)
+        _import_code(kind.config)
+        kind.check()
+        # The user's modules may have loaded torch.
+        seed_at_start(*stream)
+        if self.tries and not restarts:
+            _try_two(kind.make_vector, site, numbers)
+        with kind.starting(map(site.instance, numbers, restarts or [0] * len(numbers))):
+            vector = kind.make_vector(replace(self.group, numbers=numbers, restarts=restarts, one_by_one=True))
+        assert isinstance(vector, SerialVectorEnv)
+        return vector

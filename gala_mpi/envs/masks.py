@@ -1,4 +1,4 @@
-"""Action masks: where an environment gives them, and how they reach the policy. Local.
+"""Action masks: where an environment gives them, and how they reach the policy.
 
 With action masks an observation is the pair (observation, mask), and its row ends with the mask, one number for each
 logit. So workers, rollouts and minibatches carry masks without knowing of them. The policy splits the row again.
@@ -14,23 +14,34 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 
-KEY, METHOD = "action_mask", "action_masks"
+KEY = "action_mask"
+METHOD = "action_masks"
 
 
 class Masked(spaces.Tuple):  # type: ignore[type-arg]
-    """The space of pairs (observation, mask), for actions whose components have so many `choices`."""
+    """The space of pairs (observation, mask). `choices` has the number of choices of each component of an action."""
 
     def __init__(self, observations: gymnasium.Space[Any], choices: tuple[int, ...]) -> None:
-        self.choices, self.width = choices, sum(choices)
+        self.choices = choices
+        self.width = sum(choices)
         self._starts = np.cumsum([0, *choices[:-1]])
         super().__init__((observations, spaces.MultiBinary(self.width)))
 
     def pair(self, env: object, observation: object, info: object, *, ended: bool = False) -> tuple[object, object]:
-        """The observation with its mask, not yet checked. Once an episode has `ended`, no mask is needed."""
+        """Return an observation with its mask, which is not yet checked.
+
+        Args:
+            env: The environment, which may have a method that gives the mask.
+            observation: What it has shown, which may hold the mask.
+            info: Its info, which may hold the mask.
+            ended: Whether the episode has ended, so that no mask is needed.
+        """
         return observation, np.ones(self.width, np.bool_) if ended else find_mask(env, observation, info)
 
     def checked(self, mask: object) -> npt.NDArray[np.bool_]:
-        """The mask as (width,). Raises ValueError, whose text continues "an observation ...", if it cannot be used."""
+        """Return the mask as (width,). Raises ValueError, whose text continues "an observation ...", if it is
+        unusable.
+        """
         if mask is None:
             raise ValueError(
                 f"without an action mask; --action-masks requires info[{KEY!r}], an observation key {KEY!r}, or a "
@@ -60,7 +71,7 @@ class Masked(spaces.Tuple):  # type: ignore[type-arg]
 
 
 def _components(mask: object) -> list[npt.NDArray[Any]]:
-    """The innermost rows of an array, or of nested sequences of unequal lengths."""
+    """Return the innermost rows of an array, or of nested sequences of unequal lengths."""
     if isinstance(mask, list | tuple) and mask and (isinstance(mask[0], list | tuple) or np.ndim(mask[0])):
         return [row for part in mask for row in _components(part)]
     values = np.asarray(mask)
@@ -74,12 +85,12 @@ def _brief(mask: object) -> str:
 def _method(env: object) -> Any:
     while isinstance(env, gymnasium.Wrapper) and not hasattr(env, METHOD):
         env = env.env
-    found = getattr(env, METHOD, None)
-    return found if callable(found) else None
+    method = getattr(env, METHOD, None)
+    return method if callable(method) else None
 
 
 def find_mask(env: object, observation: object, info: object) -> object:
-    """The mask in the observation, else that in the info, else that of the method of `env`; None without any."""
+    """Return the mask in the observation, else that in the info, else that of the method of `env`, else None."""
     for source in (observation, info):
         if isinstance(source, Mapping) and KEY in source:
             return source[KEY]
@@ -87,27 +98,30 @@ def find_mask(env: object, observation: object, info: object) -> object:
 
 
 def offers_mask(env: object, observation: object, info: object) -> bool:
-    """Whether there is a mask to find. Calls nothing of the environment."""
+    """Tell whether there is a mask to find, without calling the environment."""
     return find_mask(None, observation, info) is not None or _method(env) is not None
 
 
 class WithMasks(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """Gives pairs of the `space`. It is the outermost wrapper."""
+    """The outermost wrapper under action masks, which gives pairs of the `space`.
+
+    What does not follow Gymnasium's interface passes unchanged, for the vector environment to report.
+    """
 
     def __init__(self, env: gymnasium.Env[Any, Any], space: Masked) -> None:
         super().__init__(env)
         self.observation_space = self._space = space
 
     def reset(self, **options: Any) -> Any:
-        """What does not follow Gymnasium's interface passes unchanged, for the vector environment to report."""
-        found: Any = self.env.reset(**options)
-        if not isinstance(found, tuple) or len(found) != 2:
-            return found
-        return self._space.pair(self.env, *found), found[1]
+        """Begin an episode, and pair its first observation with the mask."""
+        result: Any = self.env.reset(**options)
+        if not isinstance(result, tuple) or len(result) != 2:
+            return result
+        return self._space.pair(self.env, *result), result[1]
 
     def step(self, action: Any) -> Any:
-        """As `reset`."""
-        found: Any = self.env.step(action)
-        if not isinstance(found, tuple) or len(found) != 5:
-            return found
-        return self._space.pair(self.env, found[0], found[4], ended=bool(found[2] or found[3])), *found[1:]
+        """Take an action, and pair the next observation with the mask."""
+        result: Any = self.env.step(action)
+        if not isinstance(result, tuple) or len(result) != 5:
+            return result
+        return self._space.pair(self.env, result[0], result[4], ended=bool(result[2] or result[3])), *result[1:]

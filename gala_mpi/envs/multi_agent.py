@@ -1,4 +1,4 @@
-"""What a simulator of several agents that share a policy offers to its vector environment. Local."""
+"""What a simulator of several agents that share a policy offers to its vector environment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ABSENT = object()
 
 
 class MultiAgentEnv(gymnasium.Env[Any, Any]):
-    """Several agents, with the spaces of one. `begin` and `play` take the place of `reset` and `step`.
+    """Several agents, with the spaces of one. `reset_agents` and `step_agents` take the place of `reset` and `step`.
 
     Attributes:
         env: The simulator itself.
@@ -25,16 +25,16 @@ class MultiAgentEnv(gymnasium.Env[Any, Any]):
     names: list[Any]
     present: list[int]
 
-    def begin(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
+    def reset_agents(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
         """Begin an episode; returns the observation and the info of each agent that is present."""
         raise NotImplementedError
 
-    def play(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
+    def step_agents(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
         """Take the `actions` (A, ...) of those present; returns what `step` would, for each agent that is concerned."""
         raise NotImplementedError
 
     def render(self) -> Any:
-        """The picture of the whole environment."""
+        """Return the picture of the whole environment."""
         return self.env.render()
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Observations and actions with the names and units that an environment declares. Local."""
+"""Observations and actions with the names and units that an environment declares."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from gala_mpi.signals import Signals
 
 
 def named(observations: Observations, actions: Actions, signals: Signals) -> tuple[Observations, Actions]:
-    """The same spaces with these names. Raises SpaceError if their numbers differ."""
-    seen = observations.unmasked
-    if signals.observations and not seen.plain:
+    """Return the spaces with the names and units of `signals`. Raises SpaceError if their numbers differ."""
+    unmasked = observations.unmasked
+    if signals.observations and not unmasked.plain:
         raise SpaceError("its signals name observations, but only those of a Box can be named; leave them out")
     for side, given, count in (
-        ("observations", signals.observations, math.prod(seen.shape)),
+        ("observations", signals.observations, math.prod(unmasked.shape)),
         ("actions", signals.actions, actions.count),
     ):
         if given and len(given) != count:

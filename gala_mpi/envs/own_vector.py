@@ -22,7 +22,7 @@ from gymnasium.vector.utils import iterate
 from gala_mpi.envs.info_values import InfoValues
 from gala_mpi.envs.masks import offers_mask
 from gala_mpi.envs.ownership import claim
-from gala_mpi.envs.rows import FLAGS, NUMBERS, RESET, STEP, MisfitError, Playing, RowVectorEnv, parts
+from gala_mpi.envs.rows import FLAGS, NUMBERS, RESET, STEP, MismatchError, RowVectorEnv, SimulatorCode, parts
 from gala_mpi.envs.signatures import adapt_resets
 from gala_mpi.envs.spaces import Array, Observations, SpaceError, fitted
 from gala_mpi.envs.wrapper_chain import Chain
@@ -45,10 +45,15 @@ class OwnVectorEnv(RowVectorEnv):
         adapt_resets(env)
         for one in getattr(env.unwrapped, "envs", ()) if isinstance(env.unwrapped, SyncVectorEnv) else ():
             claim(one, self)
-        self._values, self._all = InfoValues(keys), np.ones(env.num_envs, np.bool_)
-        self._env, self.num_envs, self.spec = env, env.num_envs, env.spec
-        self.single_observation_space, self.single_action_space = env.single_observation_space, env.single_action_space
-        self.observations, self.chain = Observations.of(self.single_observation_space), Chain.of(env)
+        self._values = InfoValues(keys)
+        self._all = np.ones(env.num_envs, np.bool_)
+        self._env = env
+        self.num_envs = env.num_envs
+        self.spec = env.spec
+        self.single_observation_space = env.single_observation_space
+        self.single_action_space = env.single_action_space
+        self.observations = Observations.of(self.single_observation_space)
+        self.chain = Chain.of(env)
         mode = env.metadata.get("autoreset_mode")
         if mode not in MODES:
             raise SimulatorError(f"{_name()} resets by {mode}; expected {MODES[0]} or {MODES[1]}")
@@ -57,9 +62,16 @@ class OwnVectorEnv(RowVectorEnv):
 
     @classmethod
     def make(cls, env: str, count: int, options: dict[str, Any], keys: Sequence[str] = ()) -> OwnVectorEnv:
-        """The vector entry point of a Gymnasium id. Raises SimulatorError if it cannot be made."""
+        """Make the vector entry point of a Gymnasium id. Raises SimulatorError if it cannot be made.
+
+        Args:
+            env: The id.
+            count: The number of simulators.
+            options: Keyword arguments for the entry point.
+            keys: The keys of the user's metrics.
+        """
         try:
-            with Playing(_name):
+            with SimulatorCode(_name):
                 made = gymnasium.make_vec(env, count, **{"vectorization_mode": "vector_entry_point"} | options)
                 try:
                     return cls(made, keys)
@@ -73,29 +85,30 @@ class OwnVectorEnv(RowVectorEnv):
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
         """Begin an episode in every simulator."""
-        with Playing(_name):
-            observations, told = parts(self._env.reset(seed=seed, options=options), "reset", RESET)
+        with SimulatorCode(_name):
+            observations, env_info = parts(self._env.reset(seed=seed, options=options), "reset", RESET)
             self._values.take(range(self.num_envs))
-            self._values.note_vector(told, self._all)
+            self._values.note_vector(env_info, self._all)
             if self._due is not None:
                 self._due = np.zeros_like(self._due)
-            info = {"masks": offers_mask(self._env, observations, told)}
-            return self._encode(observations, "reset"), info | self._lives(told)
+            info = {"masks": offers_mask(self._env, observations, env_info)}
+            return self._encode(observations, "reset"), info | self._lives(env_info)
 
     def step(self, actions: Array) -> tuple[Array, Array, Array, Array, dict[str, Any]]:
         """Take `actions` (N, ...)."""
-        with Playing(_name):
-            found = parts(self._env.step(actions), "step", STEP)
-            observations, rewards = self._encode(found[0], "step"), self._column("rewards", found[1], NUMBERS)
-            terminated = self._column("terminated", found[2], FLAGS).astype(np.bool_)
-            truncated = self._column("truncated", found[3], FLAGS).astype(np.bool_)
-            info = self._lives(found[4])
+        with SimulatorCode(_name):
+            result = parts(self._env.step(actions), "step", STEP)
+            observations = self._encode(result[0], "step")
+            rewards = self._column("rewards", result[1], NUMBERS)
+            terminated = self._column("terminated", result[2], FLAGS).astype(np.bool_)
+            truncated = self._column("truncated", result[3], FLAGS).astype(np.bool_)
+            info = self._lives(result[4])
             if self._due is not None:
                 # A row that only resets belongs to no episode: neither its reward nor its flags count.
                 info["late_reset"] = due = self._due
                 rewards[due] = terminated[due] = truncated[due] = 0
                 self._due = terminated | truncated
-            if ended := self._ended(found[4], terminated | truncated):
+            if ended := self._ended(result[4], terminated | truncated):
                 info["ended"] = ended
                 info["final_obs"] = finals = np.full(self.num_envs, None)
                 if self._due is not None:
@@ -103,60 +116,62 @@ class OwnVectorEnv(RowVectorEnv):
                         finals[row] = observations[row].copy()
                 else:
                     if (cut := truncated & ~terminated).any():
-                        self._keep_finals(found[4], cut, finals)
+                        self._keep_finals(result[4], cut, finals)
                     # Only stored transitions have these, and nothing is learned from them.
-                    with contextlib.suppress(MisfitError, AttributeError, LookupError, TypeError):
-                        self._keep_finals(found[4], terminated, finals)
+                    with contextlib.suppress(MismatchError, AttributeError, LookupError, TypeError):
+                        self._keep_finals(result[4], terminated, finals)
             return observations, rewards, terminated, truncated, info
 
     def _lives(self, info: Any) -> dict[str, Any]:
         return {"lives": info["lives"]} if self.rules.episodic_life and "lives" in info else {}
 
-    def _ended(self, told: object, over: Array) -> dict[int, dict[str, float]]:
-        """The user's metrics of the episodes that are `over`. Beside a final_info, the info is of the next ones."""
-        final = told.get("final_info") if isinstance(told, Mapping) else None
-        self._values.note_vector(*((told, self._all) if final is None else (final, over)))
+    def _ended(self, env_info: object, over: Array) -> dict[int, dict[str, float]]:
+        """Return the user's metrics of the episodes that are `over`. Beside a final_info, the info is of the
+        next ones.
+        """
+        final = env_info.get("final_info") if isinstance(env_info, Mapping) else None
+        self._values.note_vector(*((env_info, self._all) if final is None else (final, over)))
         ended = {row: self._values.take(range(row, row + 1)) for row in over.nonzero()[0].tolist()}
         if final is not None:
-            self._values.note_vector(told, self._all)
+            self._values.note_vector(env_info, self._all)
         return ended
 
     def values_so_far(self) -> list[dict[str, float]]:
-        """The user's metrics of each simulator's current episode."""
+        """Return the user's metrics of each simulator's current episode."""
         return [self._values.take(range(row, row + 1), keep=True) for row in range(self.num_envs)]
 
     def close_extras(self, **_: Any) -> None:
         """Close the simulators."""
-        with Playing(_name):
+        with SimulatorCode(_name):
             self._env.close()
 
     def _encode(self, observations: Any, method: str) -> Array:
-        """Rows (N, ...), of their own."""
+        """Return observations as new rows (N, ...)."""
         rows = self.observations
         try:
             if rows.plain:
                 return fitted(observations, (self.num_envs, *rows.shape), rows.dtype).copy()
             return np.stack([rows.encode(one) for one in iterate(self._env.observation_space, observations)])
         except (ValueError, TypeError, KeyError) as error:
-            raise MisfitError(f"gave an observation {error} ({method})") from error
+            raise MismatchError(f"gave an observation {error} ({method})") from error
 
     def _column(self, name: str, values: object, kinds: str) -> Array:
-        """One number of each simulator (N,), of its own."""
-        found = np.array(values)
-        if found.shape != (self.num_envs,) or found.dtype.kind not in kinds:
+        """Return one number of each simulator as a new array (N,)."""
+        column = np.array(values)
+        if column.shape != (self.num_envs,) or column.dtype.kind not in kinds:
             expected = f"{self.num_envs} {'numbers' if kinds is NUMBERS else 'flags'}"
-            raise MisfitError(f"gave {name} of shape {found.shape} and type {found.dtype}; expected {expected}")
-        return found
+            raise MismatchError(f"gave {name} of shape {column.shape} and type {column.dtype}; expected {expected}")
+        return column
 
     def _keep_finals(self, info: dict[str, Any], over: Array, finals: Array) -> None:
         """Write the last observations of the episodes that are `over` into `finals`."""
-        shown = info.get("final_obs")
-        if shown is None:
-            raise MisfitError("gave no final_obs in the info of a step that truncates an episode")
-        if not isinstance(shown, np.ndarray) or shown.dtype != object:
-            shown = list(iterate(self._env.observation_space, shown))
+        given = info.get("final_obs")
+        if given is None:
+            raise MismatchError("gave no final_obs in the info of a step that truncates an episode")
+        if not isinstance(given, np.ndarray) or given.dtype != object:
+            given = list(iterate(self._env.observation_space, given))
         for index in np.flatnonzero(over):
             try:
-                finals[index] = self.observations.encode(shown[index]).copy()
+                finals[index] = self.observations.encode(given[index]).copy()
             except ValueError as error:
-                raise MisfitError(f"gave for simulator {index} a final observation {error}") from error
+                raise MismatchError(f"gave for simulator {index} a final observation {error}") from error

@@ -1,4 +1,4 @@
-"""No two simulators of a process may step the same object, whichever vector or wrapper holds it. Local."""
+"""No two simulators of a process may step the same object, whichever vector or wrapper holds it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from gymnasium.vector import VectorEnv
 
-from gala_mpi.envs.signatures import layers_of
+from gala_mpi.envs.signatures import iterate_layers
 from gala_mpi.user_code import SimulatorError
 
 # By the id of each innermost environment: that object, which keeps the id taken.
@@ -15,8 +15,12 @@ _claimed: weakref.WeakKeyDictionary[VectorEnv[Any, Any, Any], dict[int, object]]
 
 
 def claim(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
-    """Note that `vector` steps `env`, until it closes or releases it. Raises SimulatorError if it is in use."""
-    *_, core = env, *layers_of(env)
+    """Note that `vector` steps `env`, until it closes or releases it.
+
+    Raises SimulatorError if another simulator of this process steps the same object, whichever vector or wrapper holds
+    it.
+    """
+    core = [env, *iterate_layers(env)][-1]
     if any(id(core) in held for other, held in _claimed.items() if not other.closed):
         raise SimulatorError(
             f"two simulators got the same {type(core).__name__} object, and would step each other's episodes; the "
@@ -27,5 +31,5 @@ def claim(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
 
 def release(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
     """Note that `vector` steps `env` no more."""
-    *_, core = env, *layers_of(env)
+    core = [env, *iterate_layers(env)][-1]
     _claimed.get(vector, {}).pop(id(core), None)

@@ -1,4 +1,4 @@
-"""Simulators that can be looked at: the first one also gives the picture that it shows to people. Local."""
+"""Simulators that can be looked at: the first one also gives the picture that it shows to people."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ Shown = rendered_view = Camera
 
 
 def as_bytes(picture: npt.NDArray[Any]) -> Picture:
-    """A rendered picture, grey, RGB or RGBA, as RGB bytes. Raises SimulatorError if it is none."""
+    """Convert a rendered picture, grey, RGB or RGBA, to RGB bytes. Raises SimulatorError if it is none."""
     planes = picture[..., None] if picture.ndim == 2 else picture
     if planes.ndim != 3 or planes.shape[2] not in (1, 3, 4) or planes.dtype.kind not in "biuf" or not planes.size:
         raise SimulatorError(f"render gave {picture.dtype} of shape {picture.shape}, not a picture (H, W, 3)")
@@ -50,12 +50,12 @@ def as_bytes(picture: npt.NDArray[Any]) -> Picture:
     # Real numbers go from 0 to 1, with some overshoot, or else to 255.
     if planes.dtype.kind in "bf" and planes.max() < 2:
         planes = planes * 255.0
-    found: Picture = planes.clip(0, 255).astype(np.uint8, copy=False)
-    return found
+    converted: Picture = planes.clip(0, 255).astype(np.uint8, copy=False)
+    return converted
 
 
 def resized(picture: Picture, size: tuple[int, ...]) -> Picture:
-    """The picture with this (height, width), by the nearest pixels."""
+    """Return the picture with this (height, width), by the nearest pixels."""
     if picture.shape[:2] == size:
         return picture
     rows, columns = (np.arange(new) * old // new for new, old in zip(size, picture.shape[:2], strict=True))

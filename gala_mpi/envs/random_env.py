@@ -1,4 +1,4 @@
-"""Observations at random, for checks that must spend no step of the real simulators. Local."""
+"""Observations at random, for checks that must spend no step of the real simulators."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FARTHEST = np.float64(1e15)
 
 
 def likely(space: Space) -> Space:
-    """The space without bounds that say nothing of what is seen."""
+    """Return the space without bounds that say nothing of what is seen."""
     if isinstance(space, spaces.Dict):
         return spaces.Dict({name: likely(part) for name, part in space.items()})
     if isinstance(space, spaces.Tuple):
@@ -32,17 +32,18 @@ class RandomEnv(gymnasium.Env[Any, Any]):
     """Has these spaces, and allows every action. Rewards are noise, and episodes end in both ways."""
 
     def __init__(self, observations: Observations, actions: Actions) -> None:
-        self.observation_space, self.action_space = observations.space, actions.space
-        self._shown = copy.deepcopy(likely(observations.unmasked.space))
+        self.observation_space = observations.space
+        self.action_space = actions.space
+        self._space = copy.deepcopy(likely(observations.unmasked.space))
         self._mask = None if observations.inner is None else np.ones(sum(actions.choices), np.bool_)
 
     def _show(self) -> object:
-        return self._shown.sample() if self._mask is None else (self._shown.sample(), self._mask)
+        return self._space.sample() if self._mask is None else (self._space.sample(), self._mask)
 
     def reset(self, *, seed: int | None = None, options: object = None) -> tuple[Any, dict[str, Any]]:
         super().reset(seed=seed)
         if seed is not None:
-            self._shown.seed(seed)
+            self._space.seed(seed)
         return self._show(), {}
 
     def step(self, action: object) -> tuple[Any, float, bool, bool, dict[str, Any]]:

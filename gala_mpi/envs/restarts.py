@@ -105,15 +105,23 @@ class Restarts:
         self._unlogged: list[str] = []
 
     def after_reset(self, env: RowVectorEnv, first: int, observations: Array, info: Info) -> None:
-        """Rebuild the simulators of `env` that could not begin. The rank calls its first one `first`."""
-        self._rebuild(env, first, with_flaws(env, first, observations, info), observations, info)
+        """Rebuild the simulators that could not begin.
+
+        Args:
+            env: Their vector.
+            first: The number of its first simulator.
+            observations: What its reset has given. The rows of rebuilt simulators are overwritten.
+            info: The info of that reset.
+        """
+        self._rebuild(env, first, collect_failures(env, first, observations, info), observations, info)
         with self._lock:
             self._log()
 
     def after_step(self, env: RowVectorEnv, first: int, stepped: Stepped) -> list[int]:
-        """Rebuild the simulators that failed in a step; the indices of those whose step is broken.
+        """Rebuild the simulators that failed in a step, and return the indices of those whose step is broken.
 
-        If one cannot be rebuilt after an episode's sound last step, the failures stay in the info. Else that raises.
+        If one cannot be rebuilt after an episode's sound last step, the failures stay in the info. Any other that
+        cannot be rebuilt raises its error.
         """
         observations, rewards, terminated, truncated, info = stepped
         if "failures" in info and not env.tolerant:
@@ -122,7 +130,7 @@ class Restarts:
         for row, final in enumerate(info.get("final_obs", ())):
             if final is not None and truncated[row] and not terminated[row]:
                 wrong += [(row, text) for _, text in flaws("final observations", final[None], env.observations)]
-        failures = with_flaws(env, first, observations, info, wrong)
+        failures = collect_failures(env, first, observations, info, wrong)
         broken = {row // env.agents for row, _ in wrong}
         finished = info.get("ended", {}).keys() - broken
         if self._allowance:
@@ -140,7 +148,7 @@ class Restarts:
                 failures += self._attempt(env, first, indices, observations, info)
         if not (failures or broken):
             return []
-        return sorted(broken | (self._rebuild(env, first, failures, observations, info, finished) - finished))
+        return sorted(broken | (self._rebuild(env, first, failures, observations, info, finished=finished) - finished))
 
     def _rebuild(
         self,
@@ -149,9 +157,10 @@ class Restarts:
         failures: list[Failure],
         observations: Array,
         info: Info,
+        *,
         finished: Collection[int] = (),
     ) -> set[int]:
-        """Returns the indices of all simulators that have failed."""
+        """Rebuild simulators until none fails, and return the indices of all that have failed."""
         failed: set[int] = set()
         attempts: Counter[int] = Counter()
         while failures:
@@ -184,11 +193,11 @@ class Restarts:
         has_worked = self._allowance is None or self._allowance.steps > 0
         if self._allowance and (refusal := self._allowance.spend(number, waiting)):
             hint = "" if self._site.evaluation else "; fix that, or allow N restarts with --max-env-restarts N"
-            raise advised(failure.error, refusal + hint) if has_worked else failure.error
+            raise add_advice(failure.error, refusal + hint) if has_worked else failure.error
         if self._used == self.limit:
-            raise advised(failure.error, f"this rank has used up --max-env-restarts {self.limit}")
+            raise add_advice(failure.error, f"this rank has used up --max-env-restarts {self.limit}")
         if attempts == len(PAUSES_S):
-            raise advised(failure.error, f"--max-env-restarts gives up after {attempts} failed restarts in a row")
+            raise add_advice(failure.error, f"--max-env-restarts gives up after {attempts} failed restarts in a row")
         self._used += 1
         self._of_simulator.update(first + index for index in failure.indices)
         reason = one_line(failure.error)
@@ -208,29 +217,36 @@ class Restarts:
             time.sleep(0.1)
 
     def _attempt(self, env: RowVectorEnv, first: int, indices: range, observations: Array, info: Info) -> list[Failure]:
-        """Make and reset some simulators, and write their rows; what has failed in that."""
+        """Make and reset some simulators, write their rows, and return what has failed in that."""
         counts = [self._of_simulator[first + index] for index in range(env.num_envs // env.agents)]
         if failures := env.rebuild(indices, counts):
             return failures
         seeds = [self._site.instance(first + index, count).seed for index, count in enumerate(counts)]
-        (shown, begun), rows = env.begin(indices, seeds), env.rows_of(indices)
-        observations[rows] = shown[rows]
+        fresh, begun = env.begin(indices, seeds)
+        rows = env.simulator_rows(indices)
+        observations[rows] = fresh[rows]
         if "present" in begun:
             info["present"][rows] = begun["present"][rows]
-        shown[: rows.start], shown[rows.stop :] = 0, 0
-        return with_flaws(env, first, shown, begun)
+        fresh[: rows.start] = 0
+        fresh[rows.stop :] = 0
+        return collect_failures(env, first, fresh, begun)
 
 
-def with_flaws(
+def collect_failures(
     env: RowVectorEnv, first: int, observations: Array, info: Info, of_step: Sequence[tuple[int, str]] = ()
 ) -> list[Failure]:
-    """The failures that `env` reports, and one for each other simulator with a value that is not finite.
+    """Return the failures that a vector reports, and one for each other simulator with a value that is not finite.
 
-    `of_step` has the flaws of a step's rewards and final observations.
+    Args:
+        env: The vector.
+        first: The number of its first simulator.
+        observations: What it has given. The rows of reported failures are set to zero.
+        info: Its info, from which the failures are removed.
+        of_step: The flaws of a step's rewards and final observations.
     """
     failures: list[Failure] = info.pop("failures", [])
     for failure in failures:
-        observations[env.rows_of(failure.indices)] = 0
+        observations[env.simulator_rows(failure.indices)] = 0
     for row, text in (*of_step, *flaws("observations", observations, env.observations)):
         index = row // env.agents
         if not any(index in failure.indices for failure in failures):
@@ -239,8 +255,8 @@ def with_flaws(
     return failures
 
 
-def advised(error: Exception, advice: str) -> Exception:
-    """`error` with advice: in its text if it is ours, else as a note."""
+def add_advice(error: Exception, advice: str) -> Exception:
+    """Add advice to an error, and return it: in its text if it is a SimulatorError, else as a note."""
     if isinstance(error, SimulatorError):
         error.args = (f"{error}; {advice}",)
     else:

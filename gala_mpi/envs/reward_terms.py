@@ -1,4 +1,4 @@
-"""What a kind of simulator may know of its reward, as a term of what a policy sees and does. Local."""
+"""What a kind of simulator may know of its reward, as a term of what a policy sees and does."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def leaves(term: Term) -> list[Sensor | Action]:
     """Return the sensors and actions that a term reads."""
     if not isinstance(term, Applied):
         return [term] if isinstance(term, Sensor | Action) else []
-    found = []
+    read = []
     for argument in term.arguments:
-        found += leaves(argument)
-    return found
+        read += leaves(argument)
+    return read

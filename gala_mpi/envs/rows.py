@@ -1,4 +1,4 @@
-"""The interface of our vector environments, and the checks of what a user's environment gives them. Local."""
+"""The interface of our vector environments, and the checks of what a user's environment gives them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.user_code import SimulatorError, UserCode
 
-FLAGS, NUMBERS = "biu", "biuf"
+FLAGS = "biu"
+NUMBERS = "biuf"
 # What Gymnasium's methods give.
-RESET, STEP = ("observation", "info"), ("observation", "reward", "terminated", "truncated", "info")
+RESET = ("observation", "info")
+STEP = ("observation", "reward", "terminated", "truncated", "info")
 OLD_GYM = (
     "wrap an environment of the old gym package in a factory with shimmy.GymV26CompatibilityV0(env=...), or "
     "GymV21CompatibilityV0 if its step gives 4 values"
@@ -25,7 +27,7 @@ Info = dict[str, Any]
 Stepped = tuple[Array, Array, Array, Array, Info]
 
 
-class MisfitError(SimulatorError):
+class MismatchError(SimulatorError):
     """What a simulator gave is not what it should; the text begins with the verb, and lacks whose it is."""
 
 
@@ -33,12 +35,12 @@ class SharedStateError(SimulatorError):
     """Two simulators in one process have disturbed each other."""
 
 
-class Playing(UserCode):
-    """Run code of the simulator `name()`: what it gives wrongly is told with its name."""
+class SimulatorCode(UserCode):
+    """Runs code of the simulator `name()`, and adds that name to the error about what it gives wrongly."""
 
     def translate(self, error: BaseException) -> None:
         """Raise what stands in the place of `error`, if anything does."""
-        if isinstance(error, MisfitError):
+        if isinstance(error, MismatchError):
             raise SimulatorError(f"{self.name()} {error}") from error.__cause__
         super().translate(error)
 
@@ -94,10 +96,11 @@ class RowVectorEnv(VectorEnv[Any, Any, Any]):
 
     def arrange(self, space: Space) -> None:
         """Make rows by `space` from now on: its own observation space, with keys in any order."""
-        self.single_observation_space, self.observations = space, Observations.of(space)
+        self.single_observation_space = space
+        self.observations = Observations.of(space)
 
     def picture(self) -> tuple[Array, float | None]:
-        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        """Return what the first simulator renders, and its frames per second. Raises SimulatorError."""
         raise SimulatorError("it cannot be rendered")
 
     def begin_pictures(self) -> None:
@@ -122,33 +125,34 @@ class RowVectorEnv(VectorEnv[Any, Any, Any]):
         """Reset some simulators. Seeds and results are as long as the vector; only theirs count."""
         raise SimulatorError("its simulators cannot be reset one by one")
 
-    def rest(self, indices: Collection[int]) -> None:
-        """For evaluations: give these simulators no step and no reset, and wake the others, if the vector can.
+    def pause(self, indices: Collection[int]) -> None:
+        """Give these simulators no step and no reset, and resume the others, if the vector can. It serves evaluations.
 
-        From now on each also rests once its episode ends. A resting row shows a constant, without reward or flag.
+        From now on each simulator also pauses once its episode ends. A paused row shows a constant, without reward or
+        flag.
         """
 
     def last_words(self, index: int) -> str:
-        """What a simulator has printed last, as a clause to append to an error about it; empty if that is not known."""
+        """Return what a simulator has printed last, as a clause to append to an error about it; empty if unknown."""
         return ""
 
-    def rows_of(self, indices: range) -> slice:
-        """The rows of these simulators."""
+    def simulator_rows(self, indices: range) -> slice:
+        """Return the rows of these simulators."""
         return slice(indices.start * self.agents, indices.stop * self.agents)
 
 
 def successors(seed: int | list[int | None] | None, count: int) -> Sequence[int | None]:
-    """The seeds of `count` simulators, of what Gymnasium's `reset` takes."""
+    """Return the seeds of `count` simulators, given what Gymnasium's `reset` takes."""
     return range(seed, seed + count) if isinstance(seed, int) else seed or [None] * count
 
 
-def parts(found: object, method: str, names: tuple[str, ...]) -> tuple[Any, ...]:
-    """What a method gave, if it is what Gymnasium's interface says. Raises MisfitError."""
-    if not isinstance(found, tuple) or len(found) != len(names):
-        what = f"{len(found)} values" if isinstance(found, tuple) else f"{type(found).__name__}"
+def parts(result: object, method: str, names: tuple[str, ...]) -> tuple[Any, ...]:
+    """Return the `result` of a method, if it is what Gymnasium's interface says. Raises MismatchError."""
+    if not isinstance(result, tuple) or len(result) != len(names):
+        what = f"{len(result)} values" if isinstance(result, tuple) else f"{type(result).__name__}"
         expected = f"({', '.join(names)}), Gymnasium's interface since 0.26 (shimmy converts the old gym's)"
-        raise MisfitError(f"gave {what} from {method}; expected {expected}")
-    return found
+        raise MismatchError(f"gave {what} from {method}; expected {expected}")
+    return result
 
 
 def _array(value: object) -> Array | None:
@@ -159,16 +163,16 @@ def _array(value: object) -> Array | None:
 
 
 def scalar(name: str, value: object, kinds: str) -> Any:
-    """The one number in `value`. Raises MisfitError if it holds none of these kinds, or several."""
-    found = _array(value)
-    if found is None or found.size != 1 or found.dtype.kind not in kinds:
+    """Return the one number in `value`. Raises MismatchError if it holds none of these `kinds`, or several."""
+    array = _array(value)
+    if array is None or array.size != 1 or array.dtype.kind not in kinds:
         expected = "a number" if kinds is NUMBERS else "True or False"
-        raise MisfitError(f"gave {name} of {value!r:.80}; expected {expected}")
-    return found.item()
+        raise MismatchError(f"gave {name} of {value!r:.80}; expected {expected}")
+    return array.item()
 
 
 def flag(name: str, value: object) -> bool:
-    """Whether an episode ends. Raises MisfitError."""
+    """Read the flag `name`, which says whether an episode ends. Raises MismatchError."""
     if isinstance(value, (bool, np.bool_)):
         return bool(value)
     # None is what functions give that forget to say.

@@ -1,4 +1,4 @@
-"""The global generators of `random`, NumPy and torch, which environments often use instead of their own. Local."""
+"""The global generators of `random`, NumPy and torch, which environments often use instead of their own."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _started: dict[str, tuple[int, ...]] = {}
 def _seeders(stream: tuple[int, ...]) -> dict[str, Callable[[], object]]:
     # All three are Mersenne Twisters: with one seed they could draw the same numbers.
     first, second, third = map(int, np.random.SeedSequence(stream, spawn_key=SPAWN_KEY).generate_state(3))
-    found: dict[str, Callable[[], object]] = {
+    seeders: dict[str, Callable[[], object]] = {
         "random": lambda: random.seed(first),
         "numpy": lambda: np.random.seed(second),  # noqa: NPY002
     }
     # A worker loads torch only if its environment does.
     if (torch := sys.modules.get("torch")) is not None:
-        found["torch"] = lambda: torch.manual_seed(third)
-    return found
+        seeders["torch"] = lambda: torch.manual_seed(third)
+    return seeders
 
 
 def seed_globals(*stream: int) -> None:
@@ -35,7 +35,7 @@ def seed_globals(*stream: int) -> None:
 
 
 def seed_at_start(*stream: int) -> None:
-    """Seed them for imports and constructors; nothing happens without a `stream`.
+    """Seed the global generators for imports and constructors. Nothing happens without a `stream`.
 
     A repeated call seeds only libraries that were loaded since, so a seed that a user's module sets stays in force.
     """
@@ -46,7 +46,7 @@ def seed_at_start(*stream: int) -> None:
 
 
 def save_globals() -> Callable[[], None]:
-    """A function that puts the global generators back into the state that they have now."""
+    """Return a function that puts the global generators back into the state that they have now."""
     python = random.getstate()
     numpy = np.random.get_state()  # noqa: NPY002
     torch = sys.modules.get("torch")
@@ -63,7 +63,7 @@ def save_globals() -> Callable[[], None]:
 
 @contextmanager
 def keeping_globals() -> Iterator[None]:
-    """After the block, the generators and `seed_at_start` go on as if nothing had drawn or seeded in it."""
+    """Let the generators and `seed_at_start` continue after the block as if nothing had drawn or seeded in it."""
     restore = save_globals()
     started = dict(_started)
     try:
@@ -75,7 +75,11 @@ def keeping_globals() -> Iterator[None]:
 
 
 def seeds_of(stream: list[int]) -> tuple[int, int]:
-    """Of a rank's first simulator, and of its actions."""
+    """Derive independent seeds for a rank's first simulator and for its actions.
+
+    Args:
+        stream: The run's seed, followed by the rank and by whatever else sets this start apart.
+    """
     simulators, actions = np.random.SeedSequence(stream).generate_state(2)
     # Simulator seeds are int32 in ALE, and consecutive for the simulators of a rank.
     return int(simulators) >> 2, int(actions)

@@ -99,7 +99,7 @@ def _replay(steps: int, first: Simulators, second: Simulators | None = None) -> 
 def _opening(simulator: Simulators, seed: int, sign: int) -> Iterator[Array]:
     """Yield the numbers (n,) of a reset and of each step. The `sign` chooses between two actions."""
     # It then pauses at the end of its episode, and spares a reset.
-    simulator.rest(np.zeros(1, np.bool_))
+    simulator.pause(np.zeros(1, np.bool_))
     observations = simulator.reset(seed)
     yield observations.astype(np.float64).ravel()
     while True:

@@ -1,7 +1,7 @@
 """The state of simulators that can be saved: those of Gymnasium's classic control, whose whole state lies open.
 
 That is their `state`, a random stream, and the steps that a time limit has counted. Environments that keep state
-elsewhere (in a physics engine or an emulator) would go on wrongly with a part of it, and ALE's vector environment gives
+elsewhere (in a physics engine or an emulator) would be wrong with a part of it, and ALE's vector environment gives
 none out: both begin new episodes instead.
 """
 
@@ -23,23 +23,24 @@ SAVABLE = "gymnasium.envs.classic_control."
 PLAIN_WRAPPERS = (TimeLimit, OrderEnforcing, PassiveEnvChecker)
 # Of angles, positions and velocities of classic control: Acrobot comes to 9 pi a second, the others to less. Far beyond
 # it runs away, and turns an angle back into the circle for ever. Pendulum's angle counts turns, by up to 0.4 a step.
-LARGEST_STATE, LARGEST_OF_PENDULUM = 30.0, 1e6
+LARGEST_STATE = 30.0
+LARGEST_OF_PENDULUM = 1e6
 
 Arrays = dict[str, npt.NDArray[Any]]
 
 
 def save(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> Arrays | None:
-    """All state by names, or None if it cannot be saved. Simulators are numbered through."""
+    """Return all state by names, or None if it cannot be saved. Simulators are numbered through."""
     envs = _open_ones(vector_envs)
-    found: Arrays = {}
+    state: Arrays = {}
     for index, env in enumerate(envs):
         stream = env.unwrapped.np_random.bit_generator.state
         words = [stream["state"]["state"], stream["state"]["inc"]]
         halves = [half for word in words for half in (word >> 64, word & (2**64 - 1))]
-        found[f"{index}.state"] = np.array(env.unwrapped.state)
-        found[f"{index}.stream"] = np.array([*halves, stream["has_uint32"], stream["uinteger"]], np.uint64)
-        found[f"{index}.elapsed"] = np.array([limit._elapsed_steps for limit in _time_limits(env)], np.int64)
-    return found or None
+        state[f"{index}.state"] = np.array(env.unwrapped.state)
+        state[f"{index}.stream"] = np.array([*halves, stream["has_uint32"], stream["uinteger"]], np.uint64)
+        state[f"{index}.elapsed"] = np.array([limit._elapsed_steps for limit in _time_limits(env)], np.int64)
+    return state or None
 
 
 def restore(vector_envs: Sequence[VectorEnv[Any, Any, Any]], state: Mapping[str, npt.NDArray[Any]]) -> None:
@@ -56,7 +57,8 @@ def restore(vector_envs: Sequence[VectorEnv[Any, Any, Any]], state: Mapping[str,
         words = [int(word) for word in state[f"{index}.stream"]]
         stream: dict[str, Any] = {"bit_generator": "PCG64"}
         stream["state"] = {"state": words[0] << 64 | words[1], "inc": words[2] << 64 | words[3]}
-        stream["has_uint32"], stream["uinteger"] = words[4] & 1, words[5] & (2**32 - 1)
+        stream["has_uint32"] = words[4] & 1
+        stream["uinteger"] = words[5] & (2**32 - 1)
         env.unwrapped.np_random.bit_generator.state = stream
         env.unwrapped.state = state[f"{index}.state"].copy()
         for limit, steps in zip(_time_limits(env), state[f"{index}.elapsed"], strict=True):
@@ -68,7 +70,7 @@ def _kinds(state: Mapping[str, npt.NDArray[Any]]) -> dict[str, tuple[Any, str]]:
 
 
 def _open_ones(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> list[Any]:
-    """The environments one by one, if their whole state lies open; else none."""
+    """Return the environments one by one if their whole state lies open, else none."""
     envs: list[Any] = []
     for vector_env in vector_envs:
         spec = vector_env.spec
@@ -83,14 +85,14 @@ def _open_ones(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> list[Any]:
 
 
 def _time_limits(env: gymnasium.Env[Any, Any]) -> list[Any]:
-    """The wrappers of `env` that count its steps."""
+    """Return the wrappers of `env` that count its steps."""
     return [wrapper for wrapper in _wrappers(env) if isinstance(wrapper, TimeLimit)]
 
 
 def _wrappers(env: gymnasium.Env[Any, Any]) -> list[Any]:
-    """All wrappers of `env`, the outermost first."""
-    found: list[Any] = []
+    """Return all wrappers of `env`, the outermost first."""
+    wrappers: list[Any] = []
     while isinstance(env, gymnasium.Wrapper):
-        found.append(env)
+        wrappers.append(env)
         env = env.env
-    return found
+    return wrappers

@@ -1,4 +1,4 @@
-"""Gymnasium spaces as plain JSON values and back. Unlike a pickle, reading them executes nothing. Local."""
+"""Gymnasium spaces as plain JSON values and back. Unlike a pickle, reading them executes nothing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MOST_VALUES = 2**27
 
 
 def describe_spaces(observations: Space, actions: Space) -> dict[str, Any] | None:
-    """Both spaces; None if JSON cannot hold them, as when the keys of a Dict are objects."""
+    """Describe both spaces as plain JSON values, or return None if JSON cannot hold them, as when keys are objects."""
     try:
         return {"observations": _described(observations), "actions": _described(actions)}
     except TypeError:
@@ -23,7 +23,10 @@ def describe_spaces(observations: Space, actions: Space) -> dict[str, Any] | Non
 
 
 def spaces_from(description: Any) -> tuple[Space, Space]:
-    """The observation space and the action space. Raises ValueError if the description is damaged."""
+    """Rebuild the observation space and the action space. Unlike a pickle, this executes nothing.
+
+    Raises ValueError if the description is damaged.
+    """
     try:
         return _space(description["observations"]), _space(description["actions"])
     except (LookupError, TypeError, AttributeError, AssertionError, OverflowError, RecursionError) as error:
@@ -48,23 +51,24 @@ def _described(space: Space) -> dict[str, Any]:
 
 
 def _text(values: Array) -> str:
-    """The numbers, or one if all are equal. As text, because JSON has no infinity."""
+    """Write the numbers as text, because JSON has no infinity. If all are equal, one is enough."""
     flat = values.ravel().astype(np.uint8) if values.dtype.kind == "b" else values.ravel()
     return " ".join(map(str, (flat[:1] if (flat == flat[0]).all() else flat).tolist()))
 
 
-def _space(found: Any) -> Space:
-    kind = found["kind"]
+def _space(description: Any) -> Space:
+    kind = description["kind"]
     if kind == "Dict":
-        return spaces.Dict([(key, _space(part)) for key, part in found["parts"]])
+        return spaces.Dict([(key, _space(part)) for key, part in description["parts"]])
     if kind == "Tuple":
-        return spaces.Tuple(map(_space, found["parts"]))
-    shape, dtype = tuple(map(int, found["shape"])), np.dtype(found["dtype"])
+        return spaces.Tuple(map(_space, description["parts"]))
+    shape = tuple(map(int, description["shape"]))
+    dtype = np.dtype(description["dtype"])
     if dtype.kind not in KINDS or math.prod(shape) > MOST_VALUES:
         raise ValueError(f"a space of shape {shape} and type {dtype} is not supported")
 
     def array(name: str) -> Array:
-        values = np.array([(float if dtype.kind == "f" else int)(word) for word in found[name].split()], dtype)
+        values = np.array([(float if dtype.kind == "f" else int)(word) for word in description[name].split()], dtype)
         return np.full(shape, values[0]) if len(values) == 1 else values.reshape(shape)
 
     if kind == "Box":
@@ -72,9 +76,9 @@ def _space(found: Any) -> Space:
     if kind == "Discrete":
         # Older versions of Gymnasium have no other type, and no argument for it.
         options: dict[str, Any] = {} if dtype == np.int64 else {"dtype": dtype}
-        return spaces.Discrete(found["n"], start=found["start"], **options)
+        return spaces.Discrete(description["n"], start=description["start"], **options)
     if kind == "MultiDiscrete":
         return spaces.MultiDiscrete(array("nvec"), dtype.type, start=array("start"))
     if kind == "MultiBinary":
-        return spaces.MultiBinary(found["n"])
+        return spaces.MultiBinary(description["n"])
     raise ValueError(f"{kind!r:.40} is not a kind of space")

@@ -1,4 +1,4 @@
-"""Spaces: what an environment shows and what it takes, each as rows of one array. All is local.
+"""Spaces: what an environment shows and what it takes, each as rows of one array.
 
 Observations. A Box stays as it is, if it has an axis. All else (Discrete, MultiDiscrete, MultiBinary, Dict and Tuple of
 these and of Boxes) becomes one row of float32 by Gymnasium's own `flatten`: a choice among n as n zeros and ones, parts
@@ -79,7 +79,7 @@ class Part:
         return len(self.shape) == 3 and self.sides == (1, 2)
 
     def frames(self, values: torch.Tensor) -> torch.Tensor:
-        """The image, scaled, of its values for N rows, of any shape: (N, C, H, W), float32."""
+        """Return the scaled image (N, C, H, W) in float32, given its `values` for N rows in any shape."""
         assert self.sides is not None
         images = values.reshape(-1, *self.shape).movedim([1 + axis for axis in self.sides], [-2, -1])
         images = images.flatten(1, -3).float()
@@ -101,7 +101,7 @@ class Observations:
 
     @classmethod
     def of(cls, space: Space) -> Observations:
-        """Raises SpaceError if the space cannot be served."""
+        """Describe the rows of a space. Raises SpaceError if the space cannot be served."""
         if isinstance(space, Masked):
             inner = cls.of(space[0])
             return cls(space, (math.prod(inner.shape) + space.width,), inner.dtype, inner.parts, inner)
@@ -113,14 +113,14 @@ class Observations:
         return cls(space, (int(starts[-1]),), np.dtype(np.float32), parts)
 
     def with_image_scale(self, scale: float | None) -> Observations:
-        """The same, with images divided by `scale` instead of their upper bound, if it is given."""
+        """Return a copy whose images are divided by `scale` instead of their upper bound, if it is given."""
         if scale is None:
             return self
         return replace(self, parts=tuple(replace(part, scale=scale) if part.sides else part for part in self.parts))
 
     @property
     def unmasked(self) -> Observations:
-        """The same without action masks."""
+        """The rows without their action masks."""
         return self.inner or self
 
     @property
@@ -131,8 +131,8 @@ class Observations:
     @property
     def numbers(self) -> npt.NDArray[np.intp]:
         """The columns that can be normalised: those of no image, or all of a lone stack of boolean planes."""
-        taken = [np.full(part.size, part.sides is None or self.dtype.kind == "b") for part in self.parts]
-        return np.flatnonzero(np.concatenate(taken))
+        is_number = [np.full(part.size, part.sides is None or self.dtype.kind == "b") for part in self.parts]
+        return np.flatnonzero(np.concatenate(is_number))
 
     @property
     def contents(self) -> str:
@@ -151,22 +151,24 @@ class Observations:
         return np.concatenate([np.array([box.low.ravel(), box.high.ravel()], np.float64) for box in boxes], 1)
 
     def outside(self, rows: Array) -> tuple[int, str] | None:
-        """Row of the first value in `rows` (N, ...) that the space does not allow, and what it is; None without one."""
+        """Return the row of the first value in `rows` (N, ...) that the space does not allow, and what it is,
+        if any.
+        """
         low, high = self.bounds
         flat = rows.reshape(len(rows), -1)
         # Bounds may have been rounded.
-        found = np.argwhere((flat < low - ROUNDING) | (flat > high + ROUNDING))
-        if not len(found):
+        places = np.argwhere((flat < low - ROUNDING) | (flat > high + ROUNDING))
+        if not len(places):
             return None
-        row, column = map(int, found[0])
+        row, column = map(int, places[0])
         return row, f"{self.element(column)} is {flat[row, column]:g}, not {low[column]:g} to {high[column]:g}"
 
     def element(self, column: int) -> str:
-        """The name of a number of a flat row for messages: drum.p [bar], or observation['speed'][3]."""
+        """Name a number of a flat row for messages: drum.p [bar], or observation['speed'][3]."""
         return self.signal(column).label
 
     def signal(self, column: int) -> Signal:
-        """The name and the unit of a number of a flat row: as declared, or else by its place."""
+        """Return the name and the unit of a number of a flat row: as declared, or else by its place."""
         return self.signals[column] if column < len(self.signals) else Signal(self._place(column))
 
     def _place(self, column: int) -> str:
@@ -178,12 +180,14 @@ class Observations:
         raise IndexError(column)
 
     def encode(self, observation: Any) -> Array:
-        """One row of an observation. Raises ValueError, which says what was given and expected, if it does not fit."""
+        """Convert an observation to a row. Raises ValueError, which says what was given and expected, if it does not
+        fit.
+        """
         if self.plain:
             return fitted(observation, self.shape, self.dtype)
         if isinstance(self.space, Masked):
             return np.concatenate((self.unmasked.encode(observation[0]).ravel(), self.space.checked(observation[1])))
-        # What float32 cannot hold becomes infinite, and is told with all that is.
+        # What float32 cannot hold becomes infinite, and is reported with all that is.
         with np.errstate(over="ignore"):
             return np.concatenate([part.astype(np.float32) for part in _rows(self.space, observation)])
 
@@ -205,7 +209,9 @@ class Actions:
 
     @classmethod
     def of(cls, space: Space, *, scaled: bool = False) -> Actions:
-        """Raises SpaceError if the space cannot be served."""
+        """Describe the rows for a space, which are `scaled` to its bounds if asked. Raises SpaceError if it cannot be
+        served.
+        """
         if isinstance(space, spaces.Discrete):
             return cls(space, (int(space.n),), 1)
         if isinstance(space, spaces.MultiDiscrete | spaces.MultiBinary):
@@ -219,22 +225,22 @@ class Actions:
         )
 
     def signal(self, index: int) -> Signal:
-        """The name and the unit of an action dimension: as declared, or else by its place."""
+        """Return the name and the unit of an action dimension: as declared, or else by its place."""
         return self.signals[index] if self.signals else Signal(f"action[{index}]")
 
     def element(self, index: int) -> str:
-        """The name of an action dimension for messages: action valve [%], or action 3."""
+        """Name an action dimension for messages: action valve [%], or action 3."""
         return f"action {self.signals[index].label if self.signals else index}"
 
-    def encode(self, taken: Array) -> Array:
-        """The inverse of `decode` for real numbers: rows (..., k), float32, of flat actions (..., k)."""
+    def encode(self, actions: Array) -> Array:
+        """Invert `decode` for real numbers: convert flat actions (..., k) to a policy's rows (..., k) of float32."""
         if self.scaling is not None:
             centre, half_range = (values.ravel() for values in self.scaling)
-            taken = (taken - centre) / np.where(half_range > 0, half_range, 1)
-        return taken.astype(np.float32)
+            actions = (actions - centre) / np.where(half_range > 0, half_range, 1)
+        return actions.astype(np.float32)
 
     def decode(self, actions: Array) -> Array:
-        """What the environment takes, (N, ...) of its space's shape and type, of rows (N, k)."""
+        """Convert a policy's rows (N, k) to what the environment takes, (N, ...) of its space's shape and type."""
         space = self.space
         if type(space) is spaces.Discrete and not space.start:
             return actions.reshape(len(actions)).astype(space.dtype)
@@ -252,68 +258,73 @@ class Actions:
 
 
 def masked_space(observations: Space, actions: Space) -> Masked:
-    """The observation space under --action-masks. Raises SpaceError unless the actions are discrete."""
+    """Return the observation space under --action-masks. Raises SpaceError unless the actions are discrete."""
     if not (choices := Actions.of(actions).choices):
         raise SpaceError("--action-masks requires discrete actions, but the action space is a Box; leave the flag out")
     return Masked(observations, choices)
 
 
 def has_bounds(box: spaces.Box) -> Array:
-    """Which components of an action have two real bounds."""
-    low, high = box.low.astype(np.float64), box.high.astype(np.float64)
+    """Tell which components of an action have two real bounds."""
+    low = box.low.astype(np.float64)
+    high = box.high.astype(np.float64)
     return np.asarray((low > -UNBOUNDED) & (high < UNBOUNDED) & (np.minimum(-low, high) < PLACEHOLDER))
 
 
 def _scaling(box: spaces.Box) -> tuple[Array, Array] | None:
-    """Centre and half range, float64, that map -1 to 1 onto a Box; None for the identity.
+    """Return the centre and the half range, in float64, that map -1 to 1 onto a Box, or None for the identity.
 
     A component with one bound keeps its unit, and is shifted just enough for -1 to 1 to lie inside the bound.
     """
-    low, high = box.low.astype(np.float64), box.high.astype(np.float64)
+    low = box.low.astype(np.float64)
+    high = box.high.astype(np.float64)
     bounded = has_bounds(box)
     inside = np.clip(0.0, low + 1, high - 1)
-    low, high = np.where(bounded, low, inside - 1), np.where(bounded, high, inside + 1)
-    centre, half_range = np.asarray((low + high) / 2), np.asarray((high - low) / 2)
+    low = np.where(bounded, low, inside - 1)
+    high = np.where(bounded, high, inside + 1)
+    centre = np.asarray((low + high) / 2)
+    half_range = np.asarray((high - low) / 2)
     return (centre, half_range) if centre.any() or (half_range != 1).any() else None
 
 
 def fitted(value: object, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
-    """`value` as an array of this shape and type. Raises ValueError, which says what was given, if it is of another.
+    """Convert `value` to an array of this shape and type. Raises ValueError, which says what was given, if it is of
+    another.
 
-    Types of one kind pass for each other, as float64 for float32; a float that is too large becomes infinite.
+    Types of one kind pass for each other, as float64 for float32. A float that is too large becomes infinite.
     """
     try:
-        found = np.asarray(value)
+        array = np.asarray(value)
     except (TypeError, ValueError, RuntimeError):
-        found = None
-    if found is None or found.shape != shape or not np.can_cast(found.dtype, dtype, "same_kind"):
-        what = f"{value!r:.80}" if found is None else f"of shape {found.shape} and type {found.dtype}"
+        array = None
+    if array is None or array.shape != shape or not np.can_cast(array.dtype, dtype, "same_kind"):
+        what = f"{value!r:.80}" if array is None else f"of shape {array.shape} and type {array.dtype}"
         raise ValueError(f"{what}; its space says {shape} and {dtype}")
     with np.errstate(over="ignore"):
-        row: Array = found.astype(dtype, copy=False)
-    if row is not found and dtype.kind in "iu" and (wrapped := row != found).any():
-        raise ValueError(f"with the value {found[wrapped][0]}; its space says {dtype}, which cannot hold it")
+        row: Array = array.astype(dtype, copy=False)
+    if row is not array and dtype.kind in "iu" and (wrapped := row != array).any():
+        raise ValueError(f"with the value {array[wrapped][0]}; its space says {dtype}, which cannot hold it")
     return row
 
 
 def _inner(space: Space) -> dict[Any, Space] | None:
-    """The spaces within a Dict or a Tuple, by name or number; None for others."""
+    """Return the spaces within a Dict or a Tuple, by name or number, or None for other spaces."""
     if isinstance(space, spaces.Dict):
         return dict(space.spaces)
     return dict(enumerate(space.spaces)) if isinstance(space, spaces.Tuple) else None
 
 
 def part_names(space: Space, name: str = "observation") -> list[str]:
-    """The names of a space's parts in the order of a row: observation['arm'][0], observation['goal']."""
+    """Return the names of a space's parts in the order of a row: observation['arm'][0], observation['goal']."""
     if isinstance(space, Masked):
         return part_names(space[0], name)
     if (inner := _inner(space)) is None:
         return [name]
-    return [found for key, part in inner.items() for found in part_names(part, f"{name}[{key!r}]")]
+    return [leaf for key, part in inner.items() for leaf in part_names(part, f"{name}[{key!r}]")]
 
 
 def arranged(space: Space, names: Sequence[str]) -> Space:
-    """The space with the keys of every Dict in the order of `names`, a permutation of its `part_names`."""
+    """Return the space with the keys of every Dict in the order of `names`, a permutation of its `part_names`."""
     if isinstance(space, Masked):
         return Masked(arranged(space[0], names), space.choices)
     places = {name: place for place, name in enumerate(names)}
@@ -332,7 +343,9 @@ def arranged(space: Space, names: Sequence[str]) -> Space:
 
 
 def _rows(space: Space, value: Any) -> Iterator[Array]:
-    """The parts of an observation's row, flat, in the order of `_leaves`. Raises ValueError if one does not fit."""
+    """Yield the flat parts of an observation's row, in the order of `_leaves`. Raises ValueError if one does
+    not fit.
+    """
     if (parts := _inner(space)) is not None:
         given = dict(enumerate(value)) if isinstance(space, spaces.Tuple) and isinstance(value, list | tuple) else value
         if not isinstance(given, Mapping):
@@ -359,7 +372,7 @@ def _size(box: spaces.Box) -> int:
 
 
 def _leaves(space: Space, name: str = "observation") -> Iterator[tuple[str, spaces.Box]]:
-    """The Boxes that a row is made of, in its order, with their names; choices as Boxes of zeros and ones."""
+    """Yield the Boxes that a row is made of, in its order, with their names. Choices are Boxes of zeros and ones."""
     if isinstance(space, Masked):
         yield from _leaves(space[0], name)
         yield from _leaves(space[1], "action_mask")
@@ -383,8 +396,9 @@ def _leaves(space: Space, name: str = "observation") -> Iterator[tuple[str, spac
 
 
 def _part(start: int, box: spaces.Box) -> Part:
-    """A Box with what makes an image of it, if it is one: three axes, or, of bytes, two, or four for a stack."""
-    shape, highest = box.shape, float(np.max(box.high))
+    """Describe a Box. It is an image if it has three axes, or if it holds bytes and has two, or four for a stack."""
+    shape = box.shape
+    highest = float(np.max(box.high))
     scale = highest if 1 < highest <= BRIGHTEST else 1.0
     of_bytes = box.dtype == np.uint8
     if of_bytes and len(shape) == 2:

@@ -1,4 +1,4 @@
-"""What stepping gives: the rows of each step, and the totals of whole episodes. Local."""
+"""What stepping gives: the rows of each step, and the totals of whole episodes."""
 
 from __future__ import annotations
 
@@ -53,14 +53,21 @@ class Step:
     present: Bools | None = None
     transitions: npt.NDArray[np.void] | None = None
     """The valid rows as raw transitions, if the simulators have a `transcriber`."""
-    taken: npt.NDArray[Any] | None = None
+    applied_actions: npt.NDArray[Any] | None = None
     """In an evaluation: the actions as the environment got them."""
     raw_rewards: Any = None
     finals: Any = None
     """As the vector gave them: rewards, and by row the last observation that a reset hides, or None."""
 
+    # BEGIN OLD NAMES
+    @property
+    def taken(self) -> Any:
+        """Old."""
+        return self.applied_actions
+
+    # END OLD NAMES
     def last_observations(self) -> npt.NDArray[Any]:
-        """A copy of `observations`, in which each episode that has ended shows its last one."""
+        """Return a copy of `observations`, in which each episode that has ended shows its last one."""
         last = self.observations.copy()
         for row in np.flatnonzero(self.terminated | self.truncated) if self.finals is not None else ():
             if self.finals[row] is not None:
@@ -92,18 +99,18 @@ class Totals:
         self.took_part[rows] = False
 
     def so_far(self, number: int, values: Mapping[str, float], *, broken: bool = False) -> Episode:
-        """The episode of a simulator as it stands, with the user's metrics `values`."""
+        """Return the episode of a simulator as it stands, with the user's metrics `values`."""
         if self._agents == 1:
             return Episode(number, float(self.returns[number]), int(self.lengths[number]), values, broken)
-        rows = self._rows_of(number)
+        rows = self._simulator_rows(number)
         mean_return = float(self.returns[rows].sum() / max(self.took_part[rows].sum(), 1))
         return Episode(number, mean_return, int(self.lengths[rows.start]), values, broken)
 
     def finish(self, number: int, values: Mapping[str, float], *, broken: bool) -> Episode:
-        """As `so_far`, and begin the simulator's next episode."""
+        """Return the finished episode of a simulator, with the user's metrics `values`, and begin its next one."""
         episode = self.so_far(number, values, broken=broken)
-        self.clear(self._rows_of(number))
+        self.clear(self._simulator_rows(number))
         return episode
 
-    def _rows_of(self, number: int) -> slice:
+    def _simulator_rows(self, number: int) -> slice:
         return slice(number * self._agents, (number + 1) * self._agents)

@@ -1,4 +1,4 @@
-"""The life of a rank's simulators: their calls, their failures and restarts, and their end. Local."""
+"""The life of a rank's simulators: their calls, their failures and restarts, and their end."""
 
 from __future__ import annotations
 

@@ -33,9 +33,9 @@ class TrialProgress(ctypes.Structure):
         """Tell whether a call that has lasted `waited_s` hangs. The first start and step may take any time."""
         return bool(self.place and self.has_stepped and waited_s > hang_limit_s(self.slowest_s))
 
-    def locate(self, fault: str) -> str:
+    def locate(self, reason: str) -> str:
         """Add the place of the call to the description of a fault."""
-        return f"{fault}, {self.place.decode(errors='replace')}" if self.place else fault
+        return f"{reason}, {self.place.decode(errors='replace')}" if self.place else reason
 
 
 CURRENT = TrialProgress()

@@ -2,7 +2,7 @@
 
 Gymnasium's own one joins the infos of all simulators, and fails where their types or shapes differ; here only the
 user's metrics are read from them. What an environment gives is copied at once, as it may give the same array again and
-again, and looked at: what does not have the shape and the type that its space says is told with the simulator's number.
+again, and looked at: what lacks the shape or the type that its space says is reported with the simulator's number.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 
-from gala_mpi.envs.checks.faint_signals import GivenSignals, has_numbers
+from gala_mpi.envs.checks.faint_signals import SimulatorSignals, has_numbers
 from gala_mpi.envs.info_values import InfoValues
 from gala_mpi.envs.instance import Site, making
 from gala_mpi.envs.masks import offers_mask
@@ -27,9 +27,9 @@ from gala_mpi.envs.rows import (
     STEP,
     Failure,
     Info,
-    MisfitError,
-    Playing,
+    MismatchError,
     RowVectorEnv,
+    SimulatorCode,
     Stepped,
     flag,
     parts,
@@ -73,15 +73,15 @@ class SerialVectorEnv(RowVectorEnv):
         self.tolerant = tolerant
         self._spaces: Sequence[Any] = []
         self._knows_instance = False
-        self.resting: set[int] | None = None
-        """None until the first call of `rest`."""
+        self.paused: set[int] | None = None
+        """None until the first call of `pause`."""
         self.reports_failed_resets = False
         """Whether even an intolerant one reports a failed reset after an episode, and finishes the step."""
         self.before_reset: Callable[[int, Stepped], None] | None = None
         """Gets the index of a simulator whose episode has ended, and the step as far as it is known."""
         # The simulator whose code runs.
         self._index = 0
-        self._playing = Playing(lambda: self._name(self._index))
+        self._guard = SimulatorCode(lambda: self._name(self._index))
         try:
             for index in range(len(makers)):
                 self._make(index, restarts[index] if restarts else 0)
@@ -103,7 +103,7 @@ class SerialVectorEnv(RowVectorEnv):
         self.chain = replace(Chain.of(self.envs[0]), knows_instance=self._knows_instance)
         named = replace(self.observations.unmasked, signals=self.chain.signals.observations)
         named = replace(self.observations, inner=named) if self.observations.inner else named
-        self._given = GivenSignals(named) if watched and has_numbers(named) else None
+        self._given = SimulatorSignals(named) if watched and has_numbers(named) else None
         self._values = InfoValues((*keys, *self.chain.metrics))
 
     def _make(self, index: int, restarts: int) -> None:
@@ -134,7 +134,7 @@ class SerialVectorEnv(RowVectorEnv):
         return f"simulator {self._first + index} of this rank"
 
     def _failure(self, index: int, error: Exception, *, after_episode: bool = False) -> Failure:
-        """Raises `error` unless it is tolerated. An interruption from outside is no failure of the simulator."""
+        """Return the failure to report, or raise `error` if it is not tolerated or is an interruption from outside."""
         reported = self.tolerant or (after_episode and self.reports_failed_resets)
         if not reported or not isinstance(error.__cause__, Exception | SystemExit | None):
             raise error
@@ -147,28 +147,28 @@ class SerialVectorEnv(RowVectorEnv):
         with contextlib.suppress(Exception):
             self._close(index)
         self.envs[index] = CLOSED
-        if self.resting:
-            self.resting.discard(index)
+        if self.paused:
+            self.paused.discard(index)
         try:
             self._make(index, restarts[index])
         except SimulatorError as error:
             return [self._failure(index, error)]
         return []
 
-    def rest(self, indices: Collection[int]) -> None:
-        """See `RowVectorEnv`."""
-        self.resting = set(indices)
+    def pause(self, indices: Collection[int]) -> None:
+        """Give these simulators no step and no reset, and resume the others."""
+        self.paused = set(indices)
 
-    def awake(self) -> Iterator[tuple[int, Env]]:
-        """The simulators that do not rest, with their indices."""
-        resting = self.resting
-        return (one for one in enumerate(self.envs) if one[0] not in resting) if resting else enumerate(self.envs)
+    def unpaused(self) -> Iterator[tuple[int, Env]]:
+        """Yield the simulators that are not paused, with their indices."""
+        paused = self.paused
+        return (one for one in enumerate(self.envs) if one[0] not in paused) if paused else enumerate(self.envs)
 
-    def _fill_resting(self, observations: Array) -> None:
-        """With values within the space's bounds, and a mask that allows every action."""
+    def _fill_paused(self, observations: Array) -> None:
+        """Fill the paused rows with values within the space's bounds, and a mask that allows every action."""
         constant = np.clip(1, *self.observations.bounds).reshape(self.observations.shape)
-        for index in self.resting or ():
-            observations[self.rows_of(range(index, index + 1))] = constant
+        for index in self.paused or ():
+            observations[self.simulator_rows(range(index, index + 1))] = constant
 
     def reset(
         self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None
@@ -183,83 +183,89 @@ class SerialVectorEnv(RowVectorEnv):
             self._index = index
             self._values.take(range(index * self.agents, (index + 1) * self.agents))
             try:
-                with self._playing:
+                with self._guard:
                     self._begin(index, observations, info, seed=seeds[index], options=None)
             except Exception as error:
-                if not isinstance(told := error, SimulatorError):
-                    told = SimulatorError(f"{self._name(index)} cannot be reset ({summary(error)})")
-                    told.__cause__ = error
-                info.setdefault("failures", []).append(self._failure(index, told))
-        if self.resting:
-            self._fill_resting(observations)
+                if not isinstance(named_error := error, SimulatorError):
+                    named_error = SimulatorError(f"{self._name(index)} cannot be reset ({summary(error)})")
+                    named_error.__cause__ = error
+                info.setdefault("failures", []).append(self._failure(index, named_error))
+        if self.paused:
+            self._fill_paused(observations)
         return observations, info
 
     def _begin(self, index: int, observations: Array, info: Info, **given: Any) -> None:
-        if self.resting and index in self.resting:
+        if self.paused and index in self.paused:
             return
         env = self.envs[index]
         note_progress()
-        found = env.begin(given.get("seed")) if isinstance(env, MultiAgentEnv) else {0: env.reset(**given)}
-        for place, begun in found.items():
-            seen, told = parts(begun, "reset", RESET)
-            self._keep(observations, index * self.agents + place, "reset", seen)
-            self._values.note(index * self.agents + place, told)
-            if given and offers_mask(env, seen, told):
+        result = env.reset_agents(given.get("seed")) if isinstance(env, MultiAgentEnv) else {0: env.reset(**given)}
+        for place, begun in result.items():
+            observation, env_info = parts(begun, "reset", RESET)
+            self._keep(observations, index * self.agents + place, "reset", observation)
+            self._values.note(index * self.agents + place, env_info)
+            if given and offers_mask(env, observation, env_info):
                 info["masks"] = True
         if isinstance(env, MultiAgentEnv):
             self._seat(index, env, observations, info)
 
     def step(self, actions: Array) -> Stepped:
         """Take `actions` (N, ...), and begin a new episode where one ends."""
-        count, (observations, info) = self.num_envs, self._room()
+        count = self.num_envs
+        observations, info = self._room()
         stepped = observations, np.zeros(count), np.zeros(count, np.bool_), np.zeros(count, np.bool_), info
-        pending = self.awake()
+        pending = self.unpaused()
         while True:
             try:
-                with self._playing:
+                with self._guard:
                     (self._step_agents if self._multi_agent else self._step_each)(pending, actions, stepped)
-                if self.resting:
-                    self._fill_resting(observations)
+                if self.paused:
+                    self._fill_paused(observations)
                 return stepped
             except Exception as error:
                 failure = self._failure(self._index, error, after_episode=self._index in info.get("ended", ()))
                 info.setdefault("failures", []).append(failure)
 
     def _step_each(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
-        """The usual case calls little but the environment, which may take only microseconds."""
+        """Step simulators of one agent. The usual case calls little but the environment, which may take
+        microseconds.
+        """
         observations, rewards, terminated, truncated, info = stepped
-        shape, dtype = self._shape, self._dtype
+        shape = self._shape
+        dtype = self._dtype
         for index, env in pending:
             self._index = index
             note_progress()
-            found = env.step(actions[index])
-            if type(found) is not tuple or len(found) != 5:
-                found = parts(found, "step", STEP)
-            seen, reward, ended, cut, told = found
-            if type(seen) is np.ndarray and seen.dtype is dtype and seen.shape == shape:
-                observations[index] = seen
+            result = env.step(actions[index])
+            if type(result) is not tuple or len(result) != 5:
+                result = parts(result, "step", STEP)
+            observation, reward, ended, cut, env_info = result
+            if type(observation) is np.ndarray and observation.dtype is dtype and observation.shape == shape:
+                observations[index] = observation
             else:
-                self._keep(observations, index, "step", seen)
+                self._keep(observations, index, "step", observation)
             rewards[index] = reward if isinstance(reward, float) else scalar("a reward", reward, NUMBERS)
-            if type(told) is not dict or told:
-                self._values.note(index, told)
+            if type(env_info) is not dict or env_info:
+                self._values.note(index, env_info)
             if ended is not False or cut is not False:
-                terminated[index], truncated[index] = flags = flag("terminated", ended), flag("truncated", cut)
-                if any(flags):
+                terminated[index] = ended = flag("terminated", ended)
+                truncated[index] = cut = flag("truncated", cut)
+                if ended or cut:
                     self._keep_final(index, observations, info)
                     self._end(index, stepped)
 
     def _step_agents(self, pending: Iterator[tuple[int, Any]], actions: Array, stepped: Stepped) -> None:
         observations, rewards, terminated, truncated, info = stepped
         for index, env in pending:
-            self._index, first = index, index * self.agents
+            self._index = index
+            first = index * self.agents
             note_progress()
-            for place, found in env.play(actions[first : first + self.agents]).items():
+            for place, result in env.step_agents(actions[first : first + self.agents]).items():
                 row = first + place
-                seen, rewards[row], terminated[row], truncated[row], told = found
-                self._values.note(row, told)
-                if seen is not ABSENT:
-                    self._keep(observations, row, "step", seen)
+                observation, rewards[row], terminated[row], truncated[row], env_info = result
+                self._values.note(row, env_info)
+                if observation is not ABSENT:
+                    self._keep(observations, row, "step", observation)
                     if truncated[row]:
                         self._keep_final(row, observations, info)
             if env.present:
@@ -269,10 +275,11 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _seat(self, index: int, env: MultiAgentEnv, observations: Array, info: Info) -> None:
         """Mark who is present. The policy acts for the absent too, so they show a copy of a real observation."""
-        rows = self.rows_of(range(index, index + 1))
-        present, shown = info["present"][rows], observations[rows]
+        rows = self.simulator_rows(range(index, index + 1))
+        present = info["present"][rows]
+        own = observations[rows]
         present[env.present] = True
-        shown[~present] = shown[env.present[0]]
+        own[~present] = own[env.present[0]]
 
     def _keep_final(self, row: int, observations: Array, info: Info) -> None:
         if "final_obs" not in info:
@@ -282,19 +289,19 @@ class SerialVectorEnv(RowVectorEnv):
     def _end(self, index: int, stepped: Stepped) -> None:
         observations, *_, info = stepped
         info.setdefault("ended", {})[index] = self._values.take(range(index * self.agents, (index + 1) * self.agents))
-        if self.resting is not None:
-            self.resting.add(index)
+        if self.paused is not None:
+            self.paused.add(index)
         elif self.before_reset:
             self.before_reset(index, stepped)
         self._begin(index, observations, info)
 
     def values_so_far(self) -> list[dict[str, float]]:
-        """The user's metrics of each simulator's current episode."""
+        """Return the user's metrics of each simulator's current episode."""
         firsts = range(0, self.num_envs, self.agents)
         return [self._values.take(range(first, first + self.agents), keep=True) for first in firsts]
 
     def picture(self) -> tuple[Array, float | None]:
-        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
+        """Return what the first simulator renders, and its frames per second. Raises SimulatorError."""
         try:
             with user_code(lambda: "rendering a simulator"):
                 return np.asarray(self.envs[0].render()), self.envs[0].metadata.get("render_fps")
@@ -326,14 +333,14 @@ class SerialVectorEnv(RowVectorEnv):
         info = {"present": np.zeros(self.num_envs, np.bool_)} if self._multi_agent else {}
         return np.empty((self.num_envs, *self.observations.shape), self._dtype), info
 
-    def _keep(self, observations: Array, row: int, method: str, seen: object) -> None:
-        """Write what a simulator's method shows into its row. Raises MisfitError if it does not fit."""
-        if type(seen) is np.ndarray and seen.dtype == self._dtype and seen.shape == self._shape:
-            observations[row] = seen
+    def _keep(self, observations: Array, row: int, method: str, observation: object) -> None:
+        """Write what a simulator's method shows into its row. Raises MismatchError if it does not fit."""
+        if type(observation) is np.ndarray and observation.dtype == self._dtype and observation.shape == self._shape:
+            observations[row] = observation
             return
         try:
-            observations[row] = self.observations.encode(seen)
+            observations[row] = self.observations.encode(observation)
         except ValueError as error:
-            raise MisfitError(f"gave an observation {error} ({method})") from error
-        if self._given and not row and not self._given.note(seen):
+            raise MismatchError(f"gave an observation {error} ({method})") from error
+        if self._given and not row and not self._given.note(observation):
             self._given = None

@@ -1,4 +1,4 @@
-"""What the wrappers around an environment mean for a policy that is shared, saved and exported. Local."""
+"""What the wrappers around an environment mean for a policy that is shared, saved and exported."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Chain:
 
     @classmethod
     def of(cls, env: Any) -> Chain:
-        """Those of an environment, or of a vector environment."""
+        """Inspect the wrappers of an environment, or of a vector environment."""
         layers = _layers(env)
         # Gymnasium's switch for frozen statistics.
         updating = [layer for layer in layers if getattr(layer, "update_running_mean", True)]
@@ -90,7 +90,7 @@ def _is_wrapper(env: object) -> bool:
 
 
 def _layers(env: Any) -> list[Any]:
-    """The environment and its wrappers, the innermost first."""
+    """Return the environment and its wrappers, the innermost first."""
     if _is_wrapper(env):
         return [*_layers(env.env), env]
     return _layers(env.envs[0]) if isinstance(env, gymnasium.vector.SyncVectorEnv) else [env]
@@ -147,7 +147,7 @@ def _rounds(layer: Any) -> bool:
 
 
 def _float_sizes(space: Space | None) -> set[int]:
-    """The bytes of each type of real numbers in the space."""
+    """Return the size in bytes of each type of real numbers in the space."""
     if isinstance(space, spaces.Dict | spaces.Tuple):
         parts = space.values() if isinstance(space, spaces.Dict) else space
         return {size for part in parts for size in _float_sizes(part)}
@@ -169,12 +169,12 @@ def _seems_to_normalise(layer: object) -> bool:
 
 
 def _flattened(layer: gymnasium.Wrapper[Any, Any, Any, Any]) -> list[str]:
-    found = []
+    names = []
     for kind in ("observation", "action"):
         inner, outer = (getattr(env, f"{kind}_space", None) for env in (layer.env, layer))
         if isinstance(inner, spaces.Dict | spaces.Tuple) and isinstance(outer, spaces.Box) and _joins(inner, outer):
-            found += part_names(inner, kind)
-    return found
+            names += part_names(inner, kind)
+    return names
 
 
 def _joins(inner: Space, outer: spaces.Box) -> bool:

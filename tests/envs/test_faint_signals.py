@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 
-from gala_mpi.envs.checks.faint_signals import STEPS, ShownSignals
+from gala_mpi.envs.checks.faint_signals import STEPS, PolicySignals
 from gala_mpi.envs.checks.scales import watch_signals
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
@@ -52,7 +52,7 @@ class Gauge(gymnasium.Env):
 def test_only_a_signal_that_is_lost_gets_a_warning(caplog, space, scale, given, normalised, said, masks):
     name = provide(lambda: Gauge(space, scale, given))
     with contextlib.closing(make_simulators(EnvironmentConfig(name, simulators=2, action_masks=masks), 1)) as made:
-        made.checks.watch_signals(ShownSignals(made.observations, normalised=normalised))
+        made.checks.watch_signals(PolicySignals(made.observations, normalised=normalised))
         made.reset(0)
         for _ in range(2 * STEPS):
             made.step(np.zeros((2, 1), np.int64))

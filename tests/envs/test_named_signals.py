@@ -10,7 +10,7 @@ import pytest
 from gymnasium import spaces, wrappers
 
 from gala_mpi import ConfigError, Signal, Signals, UsageError
-from gala_mpi.control.corrected import Correction
+from gala_mpi.control.stages import Correction
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.runs.signals import SIGNALS_FILE, compare_signals, read_signals, write_signals

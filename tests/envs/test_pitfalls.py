@@ -9,8 +9,9 @@ import numpy as np
 import pitfalls
 import pytest
 import torch
+from commands import run_eval, run_export
 from gymnasium import spaces, wrappers
-from learned import Alone, Patient
+from learned import Alone
 from pitfall_settings import read_settings
 from torch import nn
 
@@ -24,10 +25,8 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.wrapper_chain import Chain
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.episodes import laid_out
-from gala_mpi.evaluation.eval import command as evaluation
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import find
-from gala_mpi.export.command import report as export
 from gala_mpi.learning.policies.network_checks import flaw_of
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.learning.policies.normalisation import Normaliser
@@ -63,10 +62,9 @@ def run(once, one_mpi):
 
 @pytest.fixture
 def evaluate(run, capsys, monkeypatch):
-    monkeypatch.setattr(evaluation, "Watchdog", lambda name: Patient())
 
     def evaluated(*args):
-        assert evaluation.run([str(run), *CODE, "--policy", "0", "--episodes", "11", "--json", *args], Alone()) == 0
+        assert run_eval([str(run), *CODE, "--policy", "0", "--episodes", "11", "--json", *args]) == 0
         return json.loads(capsys.readouterr().out)["policies"][0]["mean"]["value"]
 
     return evaluated
@@ -96,7 +94,7 @@ def test_eval_plays_and_records_with_the_one_instance_of_training(evaluate, tmp_
 
 @pytest.mark.extended
 def test_eval_and_export_scale_actions_alike(run, evaluate, tmp_path, caplog):
-    said = export([str(run), *CODE, "--policy", "0", "--out", str(tmp_path / "p.pt2")])
+    said = run_export([str(run), *CODE, "--policy", "0", "--out", str(tmp_path / "p.pt2")])
     assert f"the file lacks the wrappers {', '.join(WRAPPERS)}" in said
     action, mean, _ = torch.export.load(tmp_path / "p.pt2").module()(torch.tensor([[2.0, 1.0]]))
     assert action.item() == pytest.approx(22 + 6 * mean.item())
@@ -137,7 +135,9 @@ def test_another_order_below_a_flattening_wrapper_is_refused():
         adopt(make_simulators(one, 1), one, layout_of(make_simulators(other, 1), other), "the run")
 
 
-@pytest.mark.parametrize(("text", "said"), [('{"format": 3}', "newer gala-mpi"), ('{"format": 1}', "lacks the key parts")])
+@pytest.mark.parametrize(
+    ("text", "said"), [('{"format": 3}', "newer gala-mpi"), ('{"format": 1}', "lacks the key parts")]
+)
 def test_a_layout_that_cannot_be_read_is_refused(tmp_path, text, said):
     (tmp_path / "spaces.json").write_text(text)
     with pytest.raises(UsageError, match=said):

@@ -243,11 +243,11 @@ def test_an_own_vector_gives_the_same_metrics(mode):
 @pytest.mark.extended
 def test_eval_has_a_deadline_for_each_call_of_a_simulator(one_mpi, tmp_path):
     assert train(one_mpi, tmp_path, "--env fragile:Fragile --simulators 8 --simulator-timeout-s 3").returncode == 0
-    code = "from gala_mpi.evaluation.eval import progress; from gala_mpi.cli.main import main; {}main()"
+    code = "from gala_mpi.evaluation import evaluator; from gala_mpi.cli.main import main; {}main()"
     args = f"eval {tmp_path} --env fragile:Fragile --episodes 8 --max-episode-steps 1 --env-kwargs".split()
     path = {"PYTHONPATH": str(SUPPORT)}
     done = one_mpi.run(1, "-c", code.format(""), *args, "pause_s=0.6", env=path)
     assert done.returncode == 0, done.stderr
-    at_once = code.format("progress.IMPORTS_WITHIN_S = 0; ")
+    at_once = code.format("evaluator.IMPORTS_WITHIN_S = 0; ")
     done = one_mpi.run(1, "-c", at_once, *args, "start_s=600", env=path)
     assert done.returncode == 1 and "has not started within 3 s" in done.stderr, done.stderr

@@ -8,12 +8,12 @@ import sys
 import gymnasium
 import numpy as np
 import pytest
+from commands import run_export
 from conftest import ROOT
 from solver_programs import LIBRARY
 
 import gala_mpi
 from gala_mpi.errors import ConfigError
-from gala_mpi.export import command as export
 
 PI = "controllers:PI"
 TRAINING = """
@@ -95,7 +95,7 @@ def test_a_correction_starts_as_the_controller_and_beats_it(one_mpi, vessel, mon
     expected = gala_mpi.evaluate(policy, Vessel(), episodes=1, greedy=True).mean_return
     assert [played(predict), played(predict)] == pytest.approx([expected] * 2, rel=1e-4)
 
-    assert PI in export.report([algorithm, "--out", f"{algorithm}.c"])
+    assert PI in run_export([algorithm, "--out", f"{algorithm}.c"])
     subprocess.run(["cc", "-shared", "-fPIC", f"{algorithm}.c", "-lm", "-o", f"{algorithm}.so"], check=True)
     library, base = ctypes.CDLL(f"./{algorithm}.so"), sys.modules["controllers"].PI()
 

@@ -5,12 +5,12 @@ import subprocess
 
 import numpy as np
 import pytest
+from commands import run_export
 from conftest import finish
 from solver_programs import HERE, LIBRARY, STRICT, beside, built_jets, mpicc
 
 import gala_mpi
 from gala_analysis.runs import read_run
-from gala_mpi.export import command
 
 TRAIN = ("-m", "gala_mpi", "train", "--algorithm=ppo", "--out", "run")
 SHORT = ("--rollout-steps", "8", "--total-steps", "96", "--budget", "per-rank")
@@ -72,7 +72,7 @@ def test_agents_run_alone_each_with_its_own_recurrent_state(mpich, once, tmp_pat
     recurrent = ("--core=gru", "--core-size=4", "--simulators=2", "--learning-rate=0.05")
     done = mpich.run(1, *TRAIN, *SHORT, *recurrent, "--env-command", f"{built_jets(once)} 2", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    command.report([str(tmp_path / "run"), "--out", str(tmp_path / "p.c")])
+    run_export([str(tmp_path / "run"), "--out", str(tmp_path / "p.c")])
     policy, expected = gala_mpi.load_policy(tmp_path / "run"), []
     for drawn in (1, 2):
         state, misses = None, []

@@ -23,7 +23,7 @@ SCREEN_WIDTH = 160
 
 
 def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> Any:
-    """ALE's vector, for a group of simulators; `frames` says what it shows otherwise than a policy sees.
+    """Make ALE's vector for a group of simulators. `frames` are options for other frames than a policy sees.
 
     Raises ConfigError if the game is not known.
     """
@@ -36,7 +36,7 @@ def make_emulators(config: EnvironmentConfig, threads: int, **frames: Any) -> An
 
     count = len(config.groups[0])
     return Emulators(
-        rom_of(config.env),
+        find_rom(config.env),
         count,
         num_threads=min(threads, count),
         max_num_frames_per_episode=config.max_frames,
@@ -59,7 +59,7 @@ def make_fastest_emulators(config: EnvironmentConfig, threads: int) -> Any:
     # A single ALE holds the interpreter's lock while it emulates: only ALE's vector can use several threads.
     serial = min(threads, len(config.groups[0])) == 1 and matches_ale()
     try:
-        return SerialAtari(rom_of(config.env), config) if serial else make_emulators(config, threads)
+        return SerialAtari(find_rom(config.env), config) if serial else make_emulators(config, threads)
     except MemoryError as error:
         raise ConfigError.because("simulators", "the emulators do not fit into memory; use fewer") from error
 
@@ -128,8 +128,8 @@ class AtariVector(RowVectorEnv):
         self.emulators.close()
 
 
-def rom_of(env: str) -> str:
-    """The ROM's name for an id such as ALE/MsPacman-v5. Raises ConfigError if there is no such game."""
+def find_rom(env: str) -> str:
+    """Return the ROM's name for an id such as ALE/MsPacman-v5. Raises ConfigError if there is no such game."""
     import ale_py
 
     gymnasium.register_envs(ale_py)

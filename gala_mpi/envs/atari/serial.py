@@ -28,12 +28,12 @@ COUNTERS = ("lives", "frame_number", "episode_frame_number")
 
 
 def matches_ale() -> bool:
-    """Whether `SerialAtari` is known to return what the installed ALE's vector environment does."""
+    """Tell whether `SerialAtari` is known to return what the installed ALE's vector environment does."""
     return (ale_py.__version__, platform.system(), platform.machine()) in COMPARED
 
 
 def _below(bound: int, stream: np.random.RandomState) -> int:
-    """A uniform integer below `bound` by Lemire's method, which is how ALE's C++ library draws it."""
+    """Draw a uniform integer below `bound` by Lemire's method, as ALE's C++ library does."""
     while True:
         drawn, rest = divmod(int(stream.randint(2**32, dtype=np.uint32)) * bound, 2**32)
         if rest >= 2**32 % bound:
@@ -53,13 +53,19 @@ class _Emulator:
     """One emulator, which writes its observations into `stack`. `screen` is scratch memory that emulators share."""
 
     def __init__(self, game: str, config: EnvironmentConfig, seed: int, stack: Bytes, screen: Bytes) -> None:
-        self.ale, self._config, self._stack, self._screen = _load(game, config, seed), config, stack, screen
-        self._stream, self._frames_left = np.random.RandomState(seed), 0
+        self.ale = _load(game, config, seed)
+        self._config = config
+        self._stack = stack
+        self._screen = screen
+        self._stream = np.random.RandomState(seed)
+        self._frames_left = 0
         # ALE does not give out its palette, so colours are learned as they appear. Colour 0 is black.
         self._palette = np.array([0] + [-1] * 255, np.int16)
         self._screens = np.zeros((5, *screen.shape), np.uint8)
         # A step's last screen and the one before it, each in colours and in grey, and their maximum.
-        self._colours, self._greys, self._pooled = list(self._screens[:2]), list(self._screens[2:4]), self._screens[4]
+        self._colours = list(self._screens[:2])
+        self._greys = list(self._screens[2:4])
+        self._pooled = self._screens[4]
 
     def _capture(self, age: int) -> None:
         self.ale.getScreen(self._screen)
@@ -82,8 +88,9 @@ class _Emulator:
         _learning.push_frame(self._greys[0], self._greys[1], self._pooled, self._stack)
 
     def step(self, action: ale_py.Action) -> tuple[int, bool, bool]:
-        """Repeat an action; the reward, and whether the episode was terminated or truncated."""
-        ale, reward = self.ale, 0
+        """Repeat an action, and return the reward and whether the episode was terminated or truncated."""
+        ale = self.ale
+        reward = 0
         for age in reversed(range(self._config.frame_skip)):
             reward += ale.act(action)
             self._frames_left -= 1
@@ -98,15 +105,18 @@ class _Emulator:
 
 
 class SerialAtari(VectorEnv[Any, Any, Any]):
-    """One group of a configuration's simulators, playing the ROM `game`. `action_set` holds ALE's actions."""
+    """One group of a configuration's simulators, which run the ROM `game`. `action_set` holds ALE's actions."""
 
     def __init__(self, game: str, config: EnvironmentConfig) -> None:
-        self._game, self._config, self.num_envs = game, config, len(config.groups[0])
+        self._game = game
+        self._config = config
+        self.num_envs = len(config.groups[0])
         self._stacks = np.zeros((self.num_envs, *STACK), np.uint8)
         # A seed takes effect when a ROM is loaded, so the emulators are made by `reset`.
         self._emulators: list[_Emulator] = []
         probe = _load(game, config, 0)
-        self.action_set, self._screen = probe.getMinimalActionSet(), np.zeros(probe.getScreenDims(), np.uint8)
+        self.action_set = probe.getMinimalActionSet()
+        self._screen = np.zeros(probe.getScreenDims(), np.uint8)
         self.metadata = {"autoreset_mode": AutoresetMode.SAME_STEP}
         self.single_observation_space = Box(0, 255, STACK, np.uint8)
         self.single_action_space = Discrete(len(self.action_set))

@@ -1,4 +1,4 @@
-"""Warnings on a small signal on a large offset, such as millipascals on 101325 Pa, that the policy cannot see. Local.
+"""Warnings on a small signal on a large offset, such as millipascals on 101325 Pa, that the policy cannot see.
 
 Normalisation subtracts the mean in float64, so such a signal survives in a Box of float64. Anywhere else it is rounded
 to float32 first. Both ways of losing it are judged once, by the ranges of the first observations.
@@ -17,7 +17,8 @@ from gala_mpi.envs.spaces import Array, Observations, Space
 
 STEPS = 32
 # Of the offset. A range below the first has fewer than 32 values in float32; one below the second is float64's noise.
-COARSE, NOISE = 16 * float(np.finfo(np.float32).eps), 1e-13
+COARSE = 16 * float(np.finfo(np.float32).eps)
+NOISE = 1e-13
 # Around smaller offsets, what hardly varies is mostly a constant with rounding errors, such as a cosine.
 LEAST_OFFSET = 10.0
 # Normalisation divides by at least 1e-4, unless that is above 1e-6 of the offset; this is a tenth of it.
@@ -32,50 +33,53 @@ class _Ranges:
     """The least and the greatest of each value, over the first STEPS batches."""
 
     def __init__(self, observations: Observations) -> None:
-        self._observations, self._left = observations.unmasked, STEPS
+        self._observations = observations.unmasked
+        self._left = STEPS
         self._columns = self._observations.numbers
-        self._low, self._high = np.full(len(self._columns), np.inf), np.full(len(self._columns), -np.inf)
+        self._low = np.full(len(self._columns), np.inf)
+        self._high = np.full(len(self._columns), -np.inf)
 
     def _add(self, rows: Array) -> bool:
-        """Take in rows (N, ...); whether they were the last."""
+        """Take in rows (N, ...), and tell whether they were the last."""
         values = rows.reshape(len(rows), -1)[:, self._columns]
-        self._low, self._high = np.fmin(self._low, values.min(0)), np.fmax(self._high, values.max(0))
+        self._low = np.fmin(self._low, values.min(0))
+        self._high = np.fmax(self._high, values.max(0))
         self._left -= 1
         return not self._left
 
     def _sizes(self) -> tuple[Array, Array]:
-        """Offset and range of each value; 0 where they are not finite."""
+        """Return the offset and the range of each value, which are 0 where they are not finite."""
         low, high = (np.where(np.abs(ends) < 1e300, ends, 0) for ends in (self._low, self._high))
         return np.abs(high), high - low
 
     def _warn(self, consequence: str, widest: float | Array = np.inf) -> bool:
-        """Of the first faint signal, if there is one with a range below `widest`."""
+        """Warn of the first faint signal whose range is below `widest`, and tell whether there is one."""
         offset, span = self._sizes()
         faint = (offset >= LEAST_OFFSET) & (span > NOISE * offset) & (span < np.minimum(COARSE * offset, widest))
         for at in np.flatnonzero(faint)[:1]:
-            found = f"varies by only {span[at]:.2g} around {self._high[at]:g} in its first {STEPS} steps"
-            log.warning("%s %s, %s", self._observations.element(self._columns[at]), found, consequence)
+            variation = f"varies by only {span[at]:.2g} around {self._high[at]:g} in its first {STEPS} steps"
+            log.warning("%s %s, %s", self._observations.element(self._columns[at]), variation, consequence)
         return bool(faint.any())
 
 
-class GivenSignals(_Ranges):
-    """What one simulator gives, before it is rounded into rows of float32."""
+class SimulatorSignals(_Ranges):
+    """The ranges of what one simulator gives, before it is rounded into rows of float32."""
 
     def __init__(self, observations: Observations) -> None:
         super().__init__(observations)
         self._masked = isinstance(observations.space, Masked)
 
     def note(self, observation: Any) -> bool:
-        """Take in an observation that fits the space; whether more are wanted."""
+        """Take in an observation that fits the space, and tell whether more are wanted."""
         if last := self._add(_precise(self._observations.space, observation[0] if self._masked else observation)[None]):
-            # What still varies after rounding is left to ShownSignals.
+            # What still varies after rounding is left to PolicySignals.
             with np.errstate(over="ignore"):
                 lost = self._low.astype(np.float32) == self._high.astype(np.float32)
             self._warn(f"which is lost in float32; if it matters, {AS_FLOAT64}", np.where(lost, np.inf, 0))
         return not last
 
 
-class ShownSignals(_Ranges):
+class PolicySignals(_Ranges):
     """The rows that the policy gets, `normalised` or not.
 
     `rounded_by` names a wrapper that has rounded them to float32, which may leave only a constant to see.
@@ -87,21 +91,21 @@ class ShownSignals(_Ranges):
         self._rounded_by = rounded_by
 
     def note(self, rows: Array) -> bool:
-        """Take in the rows (N, ...) of a step; whether more are wanted."""
+        """Take in the rows (N, ...) of a step, and tell whether more are wanted."""
         if last := self._add(rows):
             self._judge()
         return not last
 
     def _judge(self) -> None:
         if self._observations.dtype != np.float64:
-            remedy = AS_FLOAT64
+            hint = AS_FLOAT64
             if self._rounded_by:
-                remedy = f"keep float64 in the wrapper {self._rounded_by}, or subtract the offset before it"
-            if not self._warn(f"which float32 hardly resolves; if it matters, {remedy}") and self._rounded_by:
+                hint = f"keep float64 in the wrapper {self._rounded_by}, or subtract the offset before it"
+            if not self._warn(f"which float32 hardly resolves; if it matters, {hint}") and self._rounded_by:
                 offset, span = self._sizes()
                 for at in np.flatnonzero((offset >= LARGE_CONSTANT) & (span == 0))[:1]:
                     name = self._observations.element(self._columns[at])
-                    log.warning("%s stays at %g in float32; if it should vary, %s", name, self._high[at], remedy)
+                    log.warning("%s stays at %g in float32; if it should vary, %s", name, self._high[at], hint)
         elif self._normalised:
             self._warn("too little for normalisation; if it matters, subtract the offset and scale it up", BELOW_FLOOR)
         else:
@@ -109,7 +113,7 @@ class ShownSignals(_Ranges):
 
 
 def _precise(space: Space, value: Any) -> Array:
-    """A flat row in float64. Choices are zeros."""
+    """Return an observation as a flat row of float64, in which choices are zeros."""
     if isinstance(space, spaces.Dict | spaces.Tuple):
         parts = space.spaces.items() if isinstance(space, spaces.Dict) else enumerate(space.spaces)
         return np.concatenate([_precise(part, value[key]) for key, part in parts])
@@ -117,5 +121,5 @@ def _precise(space: Space, value: Any) -> Array:
 
 
 def has_numbers(observations: Observations) -> bool:
-    """Whether there are real numbers outside images."""
+    """Tell whether there are real numbers outside images."""
     return observations.dtype.kind == "f" and bool(len(observations.unmasked.numbers))

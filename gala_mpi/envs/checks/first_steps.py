@@ -1,4 +1,4 @@
-"""Warnings that the first resets, steps and episodes of a rank's simulators give. Each is given at most once. Local."""
+"""Warnings that the first resets, steps and episodes of a rank's simulators give. Each is given at most once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gala_mpi.envs.checks.faint_signals import ShownSignals
+from gala_mpi.envs.checks.faint_signals import PolicySignals
 from gala_mpi.envs.spaces import Array, Observations
 
 BOTH_FLAGS = (
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 class FirstStepChecks:
-    """The checks of simulators that step in so many `groups`, and have so many `agents` each.
+    """The checks of simulators that step in a number of `groups`, and each have a number of `agents`.
 
     Observations are always compared with their space. The other checks run only where they are asked for, so that
     one rank warns for all.
@@ -33,7 +33,7 @@ class FirstStepChecks:
         self._agents = agents
         # The first step of each group is compared with the space.
         self._comparisons_left = groups
-        self._signals: ShownSignals | None = None
+        self._signals: PolicySignals | None = None
         self._watches_flags = False
         self._rows_with_both_flags = 0
         self._awaited_keys: Sequence[str] = ()
@@ -46,7 +46,7 @@ class FirstStepChecks:
         """Warn if the first truncations all terminate too."""
         self._watches_flags = True
 
-    def watch_signals(self, signals: ShownSignals) -> None:
+    def watch_signals(self, signals: PolicySignals) -> None:
         """Give `signals` the first observations of group 0."""
         self._signals = signals
         self.watches_steps = True
@@ -61,15 +61,22 @@ class FirstStepChecks:
             self.outside_space = _outside(space, observations, numbers)
 
     def after_step(self, space: Observations, observations: Array, numbers: Array, group: int) -> None:
-        """Look at the `observations` (n, ...) of a group. Row i is of simulator `numbers[i]`."""
+        """Check the observations of a group's step.
+
+        Args:
+            space: What a row shows.
+            observations: The group's rows, (n, ...).
+            numbers: The number of each row's simulator.
+            group: The group's number.
+        """
         if self._signals and not group and not self._signals.note(observations):
             self._signals = None
         # Good environments leave their space now and then. What is wrong with a space shows at once.
         if self._comparisons_left > 0:
             self._comparisons_left -= 1
-            if found := self.outside_space or _outside(space, observations, numbers):
+            if outside := self.outside_space or _outside(space, observations, numbers):
                 self._comparisons_left = 0
-                log.warning("%s: inputs may be scaled by its bounds, so give it the true ones", found)
+                log.warning("%s: inputs may be scaled by its bounds, so give it the true ones", outside)
         self.watches_steps = self._signals is not None or self._comparisons_left > 0
 
     def note_flags(self, terminated: Array, truncated: Array) -> None:
@@ -91,7 +98,7 @@ class FirstStepChecks:
 
 
 def _outside(space: Observations, observations: Array, numbers: Array) -> str | None:
-    if (found := space.outside(observations)) is None:
+    if (outside := space.outside(observations)) is None:
         return None
-    row, what = found
+    row, what = outside
     return f"simulator {numbers[row]} of this rank gave an observation outside its space ({what})"

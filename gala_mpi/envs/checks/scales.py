@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import numpy as np
 from gymnasium.spaces import Box
 
-from gala_mpi.envs.checks.faint_signals import ShownSignals, has_numbers
+from gala_mpi.envs.checks.faint_signals import PolicySignals, has_numbers
 from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.kinds.registry import kind_of
 from gala_mpi.envs.spaces import PLACEHOLDER, UNBOUNDED, Actions, Array, Observations
@@ -20,16 +20,16 @@ WIDE_ACTION = 999
 
 
 def watch_signals(config: TrainConfig, simulators: Simulators) -> None:
-    """Have the first steps warn of a small signal on a large offset that the policy cannot see. Local."""
+    """Have the first steps warn of a small signal on a large offset that the policy cannot see."""
     observations = simulators.observations
     if has_numbers(observations):
         normalised = config.learner.normalise_observations
-        signals = ShownSignals(observations, normalised=normalised, rounded_by=simulators.chain.rounding)
+        signals = PolicySignals(observations, normalised=normalised, rounded_by=simulators.chain.rounding)
         simulators.checks.watch_signals(signals)
 
 
 def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
-    """A warning on bounds so wide that they may be real, or stand for none. Local."""
+    """Yield a warning on bounds so wide that they may be real, or stand for none."""
     box = actions.space
     if config.environment.scale_actions and isinstance(box, Box):
         reach = np.minimum(-box.low.astype(np.float64), box.high).ravel()
@@ -41,7 +41,7 @@ def action_warnings(config: TrainConfig, actions: Actions) -> Iterator[str]:
 
 
 def scale_warnings(config: TrainConfig, observations: Observations, first: Array) -> Iterator[str]:
-    """Warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...). Local."""
+    """Yield warnings on inputs that are too small to learn from, judged by the `first` observations (N, ...)."""
     if kind_of(config.environment).traits.preprocessing:
         return
     rows = first.reshape(len(first), -1)

@@ -1,11 +1,11 @@
-"""Atari games, emulated and preprocessed by ALE. `envs.atari` has the emulators. Local."""
+"""Atari games, emulated and preprocessed by ALE. `envs.atari` has the emulators."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
 
-from gala_mpi.envs.atari.emulators import AtariVector, rom_of
+from gala_mpi.envs.atari.emulators import AtariVector, find_rom
 from gala_mpi.envs.kinds.kind import EnvInfo, Group, Kind, Traits
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
@@ -74,7 +74,7 @@ class Atari(Kind):
 
     def check(self, *, dry: bool = False) -> None:
         """Look the game up, and refuse the settings that its emulators cannot serve."""
-        rom_of(self.config.env)
+        find_rom(self.config.env)
         for name, hint in UNAVAILABLE.items():
             if getattr(self.config, name):
                 raise ConfigError.because(name, f"not available for ALE/ ids{hint}")

@@ -1,4 +1,4 @@
-"""MinAtar's games: Gymnasium environments that need to be registered, and to be given a step limit. Local."""
+"""MinAtar's games: Gymnasium environments that need to be registered, and to be given a step limit."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class MinAtar(Gymnasium):
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
-        """Whether the id is one of MinAtar's."""
+        """Tell whether the id is one of MinAtar's."""
         return config.env.startswith(PREFIX)
 
     @property
@@ -52,7 +52,7 @@ class MinAtar(Gymnasium):
         super().check(dry=dry)
 
     def make(self, options: dict[str, Any]) -> Any:
-        """The game, with episodes that do not depend on each other."""
+        """Make the game, with episodes that do not depend on each other."""
         env = super().make(options)
         adapt_resets(env)
         return _ForgetsTheLastAction(env)

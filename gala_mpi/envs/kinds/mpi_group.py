@@ -17,16 +17,20 @@ from gala_mpi.settings import EnvironmentConfig
 
 
 class MpiGroup(Gymnasium):
-    """An environment that is given the communicator of its ranks."""
+    """An environment in Python that is an MPI program, and is given the communicator of its --ranks-per-simulator
+    ranks.
+
+    Training forms the groups of ranks, and has all ranks of one repeat the calls of its first.
+    """
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
-        """Whether a simulator has several ranks."""
+        """Tell whether a simulator has several ranks."""
         return config.ranks_per_simulator > 1
 
     @property
     def traits(self) -> Traits:
-        """Its simulators are never rebuilt: after an exception on one rank the others may wait within MPI for ever."""
+        """No simulator is rebuilt: after an exception on one rank, the others may wait within MPI for ever."""
         advice = "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"
         return replace(super().traits, calls_mpi=True, restart_advice=advice)
 

@@ -1,4 +1,4 @@
-"""Environments of PettingZoo's parallel API, whose agents share a policy: their names, and their steps. Local.
+"""Environments of PettingZoo's parallel API, whose agents share a policy: their names, and their steps.
 
 They have no line in the registry, because only the object that a factory or a wrapper returns shows that it is one.
 PettingZoo itself is imported by the user's environment alone.
@@ -16,7 +16,7 @@ from typing import Any
 
 from gala_mpi.envs.masks import Masked
 from gala_mpi.envs.multi_agent import ABSENT, MultiAgentEnv
-from gala_mpi.envs.rows import NUMBERS, RESET, STEP, MisfitError, flag, parts, scalar
+from gala_mpi.envs.rows import NUMBERS, RESET, STEP, MismatchError, flag, parts, scalar
 from gala_mpi.envs.spaces import Array, SpaceError, masked_space
 from gala_mpi.errors import ConfigError
 
@@ -44,23 +44,23 @@ def check_installed(env: str) -> None:
 
 
 def seems_meant(env: str) -> bool:
-    """Whether a name that is not known looks like an attempt to name such an environment."""
+    """Tell whether a name that is not known looks like an attempt to name one of PettingZoo's environments."""
     module = sys.modules.get(env.rpartition(":")[0])
     return bool(re.match(r"(pettingzoo|mpe2?)\b", env)) or hasattr(module, "parallel_env")
 
 
 def registered_ids() -> Collection[str]:
-    """PettingZoo's registered ids, if it has been imported and is new enough to have any."""
+    """Return PettingZoo's registered ids, if it has been imported and is new enough to have any."""
     return getattr(sys.modules.get("pettingzoo"), "parallel_registry", ())
 
 
-def factory_of(name: str) -> Callable[..., Any]:
-    """What makes the environment of one of the `registered_ids`."""
+def find_factory(name: str) -> Callable[..., Any]:
+    """Return the function that makes the environment of one of the `registered_ids`."""
     return functools.partial(sys.modules["pettingzoo"].make, "parallel", name)
 
 
 def is_parallel(env: object) -> bool:
-    """Whether `env` has PettingZoo's parallel API. Raises SpaceError if it has the turn-based one."""
+    """Tell whether `env` has PettingZoo's parallel API. Raises SpaceError if it has the turn-based one."""
     bases = {base.__name__ for base in type(env).__mro__ if base.__module__.startswith("pettingzoo.")}
     if "AECEnv" in bases or "turn_based_aec_to_parallel_wrapper" in bases:
         raise SpaceError(TURN_BASED)
@@ -68,27 +68,29 @@ def is_parallel(env: object) -> bool:
 
 
 def _shared_space(env: Any, kind: str, padding: str) -> Any:
-    space_of = getattr(env, f"{kind}_space")
+    get_space = getattr(env, f"{kind}_space")
     first, *others = env.possible_agents
     for agent in others:
-        if space_of(agent) != space_of(first):
-            both = " ".join(f"{first}: {space_of(first)!s:.80}; {agent}: {space_of(agent)!s:.80}".split())
+        if get_space(agent) != get_space(first):
+            both = " ".join(f"{first}: {get_space(first)!s:.80}; {agent}: {get_space(agent)!s:.80}".split())
             raise SpaceError(
                 f"its agents share one policy, but their {kind} spaces differ ({both}); make them equal, such as "
                 f"with --wrapper supersuit:{padding}"
             )
-    return space_of(first)
+    return get_space(first)
 
 
 class ParallelAgents(MultiAgentEnv):
     """The `possible_agents` of `env`.
 
-    Raises SpaceError if they cannot share a policy, and MisfitError if the environment breaks the API. If it `warns`,
+    Raises SpaceError if they cannot share a policy, and MismatchError if the environment breaks the API. If it `warns`,
     it logs once each kind of departure from the API that it can serve.
     """
 
     def __init__(self, env: Any, step_limit: int | None, *, masks: bool = False, warns: bool = False) -> None:
-        self.env, self._step_limit, self._steps = env, step_limit, 0
+        self.env = env
+        self._step_limit = step_limit
+        self._steps = 0
         self.names = list(getattr(env, "possible_agents", ()))
         if not self.names:
             raise SpaceError("it has no possible_agents; list there all agents that may ever take part")
@@ -99,30 +101,35 @@ class ParallelAgents(MultiAgentEnv):
             self.observation_space = masked_space(self.observation_space, self.action_space)
         self.metadata = getattr(env, "metadata", {})
         self.present: list[int] = []
-        self._took_part, self._flagged = set[int](), set[int]()
-        self._respawns, self._paid = False, dict[int, float]()
-        self._unsaid = {LATE_REWARD, RESPAWNS, ALL_LISTED} if warns else set()
+        self._took_part = set[int]()
+        self._flagged = set[int]()
+        self._respawns = False
+        self._paid = dict[int, float]()
+        self._pending_warnings = {LATE_REWARD, RESPAWNS, ALL_LISTED} if warns else set()
 
-    def begin(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
-        """Begin an episode: observation and info of each agent that is present."""
-        seen, infos = _dicts(self.env.reset(seed=seed), "reset", RESET)
-        self._steps, self.present = 0, self._listed()
-        self._took_part, self._flagged = set(), set()
+    def reset_agents(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
+        """Begin an episode, and return the observation and the info of each agent that is present."""
+        observations, infos = _dicts(self.env.reset(seed=seed), "reset", RESET)
+        self._steps = 0
+        self.present = self._listed()
+        self._took_part = set()
+        self._flagged = set()
         if not self.present:
-            raise MisfitError("has no agents after reset; an episode must begin with at least one")
-        return {place: self._shown(place, seen, infos) for place in self.present}
+            raise MismatchError("has no agents after reset; an episode must begin with at least one")
+        return {place: self._observe(place, observations, infos) for place in self.present}
 
-    def play(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
-        """Take the `actions` (A, ...) of those present: a step of each, and of each that joins or is paid.
+    def step_agents(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
+        """Take the `actions` (A, ...) of those present, and return a step of each, and of each that joins or is paid.
 
-        An agent that leaves without a flag has terminated. One that ends but stays listed may be dead or respawning,
-        so it gets its next turn only once an agent has come back that way.
+        An agent that leaves without a flag has terminated. One that ends but stays listed may be dead or respawning, so
+        it gets its next turn only once an agent has come back that way.
         """
-        taken = {self.names[place]: actions[place] for place in self.present}
-        seen, rewards, terminated, truncated, infos = _dicts(self.env.step(taken), "step", STEP)
+        by_agent = {self.names[place]: actions[place] for place in self.present}
+        observations, rewards, terminated, truncated, infos = _dicts(self.env.step(by_agent), "step", STEP)
         self._steps += 1
         self._took_part.update(self.present)
-        listed, flags = set(self._listed()), {}
+        listed = set(self._listed())
+        flags = {}
         for place in sorted(listed.union(self.present)):
             cut = flag("truncated", truncated.get(self.names[place]))
             ended = flag("terminated", terminated.get(self.names[place])) or not (cut or place in listed)
@@ -133,63 +140,69 @@ class ParallelAgents(MultiAgentEnv):
             self._respawns = True
             self._warn(RESPAWNS, place)
         if acting and self._respawns:
-            acting |= {place for place in listed & flagged if self._can_act(place, seen, infos)}
+            acting |= {place for place in listed & flagged if self._can_act(place, observations, infos)}
         elif listed and not acting and self._steps != self._step_limit:
             self._warn(ALL_LISTED, min(listed))
-        found = {}
+        steps = {}
         for place, name in enumerate(self.names):
             paid = rewards.get(name, 0.0)
-            if name in taken or place in acting:
+            if name in by_agent or place in acting:
                 ended, cut = flags[place]
                 gone = place not in acting
-                shown, info = (ABSENT, infos.get(name)) if ended and gone else self._shown(place, seen, infos, gone)
+                observation, info = (
+                    (ABSENT, infos.get(name)) if ended and gone else self._observe(place, observations, infos, gone)
+                )
                 self._paid[place] = scalar(f"{name!r} a reward", paid, NUMBERS)
-                found[place] = shown, self._paid[place], ended, cut, info
+                steps[place] = observation, self._paid[place], ended, cut, info
             elif paid is not None and (reward := scalar(f"{name!r} a reward", paid, NUMBERS)):
                 self._warn(LATE_REWARD, place)
                 # An entry that has not changed since the agent left is a leftover.
                 if place in self._took_part and reward != self._paid[place]:
-                    found[place] = ABSENT, reward, False, False, infos.get(name)
+                    steps[place] = ABSENT, reward, False, False, infos.get(name)
             else:
                 self._paid[place] = 0.0
-        self.present, self._flagged = sorted(acting), listed & flagged & set(self.present)
-        return found
+        self._flagged = listed & flagged & set(self.present)
+        self.present = sorted(acting)
+        return steps
 
-    def _can_act(self, place: int, seen: Mapping[Any, Any], infos: Mapping[Any, Any]) -> bool:
-        if seen.get(self.names[place]) is None:
+    def _can_act(self, place: int, observations: Mapping[Any, Any], infos: Mapping[Any, Any]) -> bool:
+        if observations.get(self.names[place]) is None:
             return False
         try:
             if isinstance(self.observation_space, Masked):
-                self.observation_space.checked(self._shown(place, seen, infos)[0][1])
+                self.observation_space.checked(self._observe(place, observations, infos)[0][1])
         except ValueError:
             return False
         return True
 
     def _warn(self, text: str, place: int) -> None:
-        if text in self._unsaid:
-            self._unsaid.remove(text)
+        if text in self._pending_warnings:
+            self._pending_warnings.remove(text)
             log.warning(text, self.names[place])
 
     def _listed(self) -> list[int]:
         try:
             return [self._places[name] for name in self.env.agents]
         except KeyError as error:
-            raise MisfitError(f"has an agent {error} that is not in its possible_agents; list it there") from None
+            raise MismatchError(f"has an agent {error} that is not in its possible_agents; list it there") from None
 
-    def _shown(
-        self, place: int, seen: Mapping[Any, Any], infos: Mapping[Any, Any], cut: bool = False
+    def _observe(
+        self, place: int, observations: Mapping[Any, Any], infos: Mapping[Any, Any], cut: bool = False
     ) -> tuple[Any, Any]:
         name = self.names[place]
-        if name not in seen:
-            raise MisfitError(f"gave no observation for {name!r}; only an agent that has terminated may lack one")
-        space, info = self.observation_space, infos.get(name)
-        return space.pair(None, seen[name], info, ended=cut) if isinstance(space, Masked) else seen[name], info
+        if name not in observations:
+            raise MismatchError(f"gave no observation for {name!r}; only an agent that has terminated may lack one")
+        space = self.observation_space
+        info = infos.get(name)
+        return space.pair(None, observations[name], info, ended=cut) if isinstance(space, Masked) else observations[
+            name
+        ], info
 
 
-def _dicts(found: object, method: str, names: tuple[str, ...]) -> tuple[Mapping[Any, Any], ...]:
-    *others, infos = parts(found, method, names)
+def _dicts(result: object, method: str, names: tuple[str, ...]) -> tuple[Mapping[Any, Any], ...]:
+    *others, infos = parts(result, method, names)
     given = *others, {} if infos is None else infos
     for name, part in zip(names, given, strict=True):
         if not isinstance(part, Mapping):
-            raise MisfitError(f"gave {type(part).__name__} as {name} from {method}; expected a dict by agent")
+            raise MismatchError(f"gave {type(part).__name__} as {name} from {method}; expected a dict by agent")
     return given

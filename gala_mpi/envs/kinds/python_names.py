@@ -1,4 +1,4 @@
-"""The names of environments in Python: a Gymnasium id, `module:Id-v0`, or `module:callable`. Local."""
+"""The names of environments in Python: a Gymnasium id, `module:Id-v0`, or `module:callable`."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def check_name(env: str) -> None:
     module, colon, name = env.rpartition(":")
     if not colon and name.endswith(".py"):
         stem = PurePath(name).stem
-        remedy = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
-        raise ConfigError.because("env", f"{env!r} is a file; {remedy}")
+        hint = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
+        raise ConfigError.because("env", f"{env!r} is a file; {hint}")
     pettingzoo.check_installed(env)
     if colon and provided(env) is None:
         import_named("env", env, module)
@@ -72,26 +72,26 @@ def _unknown(env: str, error: Exception) -> ConfigError:
 
 
 def _like(name: str, others: Collection[str]) -> str:
-    """The ids that may be meant by a name that is none: all versions of it, or names like it; empty without any."""
+    """Name the ids that a wrong name may mean: all versions of it, or names like it. Empty if there are none."""
     plain = VERSION.sub("", name).lower()
-    found = [known for known in (*gymnasium.registry, *others) if VERSION.sub("", known).lower() == plain]
-    return " or ".join(found or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
+    versions = [known for known in (*gymnasium.registry, *others) if VERSION.sub("", known).lower() == plain]
+    return " or ".join(versions or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
 
 
 def _factory(env: str) -> Any:
-    """The class or function that `env` names, if it is no Gymnasium id; else None."""
+    """Return the class or function that `env` names, or None if it names none or is a Gymnasium id."""
     if (given := provided(env)) is not None:
         return given
     module, _, name = env.rpartition(":")
     if module and name not in gymnasium.registry and name in pettingzoo.registered_ids():
-        return pettingzoo.factory_of(name)
+        return pettingzoo.find_factory(name)
     if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
         return None
     try:
-        found = functools.reduce(getattr, name.split("."), sys.modules[module])
+        attribute = functools.reduce(getattr, name.split("."), sys.modules[module])
     except (AttributeError, ImportError):
         return None
-    return found if callable(found) else None
+    return attribute if callable(attribute) else None
 
 
 def find_spec(env: str) -> EnvSpec:
@@ -103,7 +103,7 @@ def find_spec(env: str) -> EnvSpec:
 
 
 def make_named(env: str, options: dict[str, Any]) -> Any:
-    """One instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises.
+    """Make one instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises.
 
     It is Gymnasium's, or PettingZoo's without a limit on its steps.
     """

@@ -26,8 +26,8 @@ KINDS = [
 
 @functools.cache
 def _load(name: str) -> type[Kind]:
-    found: type[Kind] = pkgutil.resolve_name(name)
-    return found
+    kind: type[Kind] = pkgutil.resolve_name(name)
+    return kind
 
 
 def kind_of(config: EnvironmentConfig) -> Kind:

@@ -1,4 +1,4 @@
-"""Solvers in C, C++ or Fortran that link our library, in both forms of launch. `envs.solvers` talks to them. Local."""
+"""Solvers in C, C++ or Fortran that link our library, in both forms of launch. `envs.solvers` talks to them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gala_mpi.envs.kinds.wrapping import closed_on_error
 from gala_mpi.envs.rows import RowVectorEnv
 from gala_mpi.envs.solvers import solver_env
 from gala_mpi.envs.solvers.solver_agents import SolverAgents
-from gala_mpi.envs.solvers.solver_command import check_command, words_of
+from gala_mpi.envs.solvers.solver_command import check_command, split_command
 from gala_mpi.envs.solvers.solver_env import SolverEnv, make_solver, side_by_side
 from gala_mpi.envs.solvers.solver_log import log_of
 from gala_mpi.envs.solvers.solver_protocol import SOLVER, Pool
@@ -77,7 +77,7 @@ class _LinkedSolver(Kind):
         division = ""
         if self.pool:
             reserved = f" and {evaluators} for evaluation" if evaluators else ""
-            each = f"of {self.pool.ranks_of_each()} rank(s) each"
+            each = f"of {self.pool.instance_size()} rank(s) each"
             division = f"{ranks * self.config.simulators} instance(s) for training{reserved}, {each}; "
         return [f"solver: {division}output in {log_of(run / FOLDER / '*')}"]
 
@@ -94,7 +94,7 @@ class _StoredCommand(StoredEnvironment):
     def describe_changes(self, trained: EnvironmentConfig) -> str:
         """Compare only the arguments, as the program's path varies with the working folder and the build."""
         before = trained.env_command
-        if not before or words_of(before)[1:] == words_of(str(self.config.env_command))[1:]:
+        if not before or split_command(before)[1:] == split_command(str(self.config.env_command))[1:]:
             return ""
         return f"--env-command: its arguments differ from the run's, so the environment may too; the run had {before!r}"
 
@@ -127,7 +127,7 @@ class MpiSolver(_LinkedSolver):
 
     @property
     def traits(self) -> Traits:
-        """Its ranks last as long as the job."""
+        """The solver's ranks last as long as the job."""
         advice = "MPI cannot restart a solver's ranks, so --max-env-restarts covers only values that are not finite"
         return replace(
             super().traits, starts_programs=False, calls_mpi=True, can_be_remade=False, restart_advice=advice

@@ -1,4 +1,4 @@
-"""What every kind puts around a simulator: the user's wrappers, action masks, and rows for several agents. Local."""
+"""What every kind puts around a simulator: the user's wrappers, action masks, and rows for several agents."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ Env = gymnasium.Env[Any, Any]
 
 
 def find_wrapper(value: str) -> Callable[[Env], Env]:
-    """What `--wrapper` names. Raises ConfigError."""
+    """Return the callable that a value of --wrapper names. Raises ConfigError."""
     if (given := provided(value)) is not None:
         return given
     module, _, name = value.partition(":")
     if not name:
         raise ConfigError("wrapper", value, "module:callable, such as gymnasium.wrappers:FlattenObservation")
-    found = getattr(import_named("wrapper", value, module), name, None)
-    if not callable(found):
+    wrapper = getattr(import_named("wrapper", value, module), name, None)
+    if not callable(wrapper):
         raise ConfigError("wrapper", value, f"something in {module} that can be called with an environment")
-    return found  # type: ignore[no-any-return]
+    return wrapper  # type: ignore[no-any-return]
 
 
 def wrapped(env: Any, config: EnvironmentConfig, limit: int | None) -> Env:
-    """A simulator within all that the settings ask for. It is closed if that fails.
+    """Put the user's wrappers, action masks and rows for several agents around a simulator. Close it if that fails.
 
     `limit` truncates the episodes of several agents. A single agent's environment must have its limit already.
     """

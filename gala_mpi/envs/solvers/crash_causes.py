@@ -1,4 +1,4 @@
-"""Picks the lines of a solver's output that say why it has crashed. Local.
+"""Picks the lines of a solver's output that say why it has crashed.
 
 A runtime prints the cause first, and then a stack trace; a launcher adds its own report after that.
 """
@@ -48,9 +48,10 @@ ABORT = re.compile(
 
 
 def cause_and_end(output: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The lines that give the cause of a crash, and the last lines of text after them. Either may be empty.
+    """Return the lines that give the cause of a crash, and the last lines of text after them. Either may be empty.
 
-    `output` has printable lines with single spaces.
+    `output` has printable lines with single spaces. A runtime prints the cause first, and then a stack trace. A
+    launcher adds its own report after that.
     """
     lines = _recent([line for line in output if _bare(line) and not BOILERPLATE.match(_bare(line))])
     cause = _report(lines) or _abort(lines)
@@ -62,7 +63,7 @@ def cause_and_end(output: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def _recent(lines: list[str]) -> list[str]:
-    """The last lines, with the whole of a traceback that ends among them."""
+    """Return the last lines, with the whole of a traceback that ends among them."""
     first = 0
     if len(texts := _texts(lines, range(len(lines)))) > RECENT_LINES:
         first = texts[-RECENT_LINES]
@@ -81,7 +82,7 @@ def _texts(lines: Sequence[str], indices: range) -> list[int]:
 
 
 def _report(lines: Sequence[str]) -> list[int]:
-    """The indices of the lines that give the cause in the last report of a runtime."""
+    """Return the indices of the lines that give the cause in the last report of a runtime."""
     texts = _texts(lines, range(len(lines)))
     for index in reversed(range(len(lines))):
         earlier = texts[: bisect.bisect_left(texts, index)]
@@ -100,13 +101,15 @@ def _report(lines: Sequence[str]) -> list[int]:
 
 
 def _exception_after(lines: Sequence[str], traceback: int) -> int:
-    """The index of the line that ends a traceback of Python."""
+    """Return the index of the line that ends a traceback of Python."""
     named = (one for one in range(traceback + 1, len(lines)) if EXCEPTION.match(_bare(lines[one])))
     return next(named, len(lines) - 1)
 
 
 def _abort(lines: Sequence[str]) -> list[int]:
-    """The indices of the first line about an abort or a signal, of the text before it, and of the source's line."""
+    """Return the indices of the first line about an abort or a signal, of the text before it, and of the
+    source's line.
+    """
     for index, line in enumerate(lines):
         if ABORT.search(_bare(line)):
             place = [one for one in range(index, len(lines)) if FORTRAN_SOURCE.match(lines[one])]

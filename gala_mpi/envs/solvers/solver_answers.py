@@ -31,7 +31,10 @@ class Result(NamedTuple):
 
 @dataclass(frozen=True)
 class Declaration:
-    """What a solver has declared. The spaces are those of one agent."""
+    """What a solver has declared. The spaces are those of one agent.
+
+    Its messages are checked as any input, since a solver with a stray pointer can send anything.
+    """
 
     observation_space: spaces.Box
     action_space: spaces.Box | spaces.Discrete[Any]
@@ -40,7 +43,7 @@ class Declaration:
 
     @classmethod
     def read(cls, body: bytes) -> Declaration:
-        """That of a SPACES message. Raises SolverError."""
+        """Read the body of a SPACES message. Raises SolverError."""
         if len(body) < protocol.SPACES.size:
             raise SolverError(f"sent a short declaration of {len(body)} bytes")
         observations, actions, choices, agents = protocol.SPACES.unpack_from(body)
@@ -51,12 +54,14 @@ class Declaration:
         end = protocol.SPACES.size + (0 if choices else 16 * actions)
         if len(body) < end:
             raise SolverError(f"sent a declaration of {len(body):,} bytes instead of {end:,}")
-        taken = spaces.Discrete(choices) if choices else _bounded(body[protocol.SPACES.size : end])
-        seen = spaces.Box(-np.inf, np.inf, (observations,), np.float64)
-        return cls(seen, taken, agents, _names(body[end:]))
+        action_space = spaces.Discrete(choices) if choices else _bounded(body[protocol.SPACES.size : end])
+        observation_space = spaces.Box(-np.inf, np.inf, (observations,), np.float64)
+        return cls(observation_space, action_space, agents, _names(body[end:]))
 
     def result(self, body: bytes, *, cut: bool = False) -> Result:
-        """That of a RESULT message; truncated in any case if the episode is to be `cut`. Raises SolverError."""
+        """Read the body of a RESULT message, as truncated in any case if the episode is to be `cut`. Raises
+        SolverError.
+        """
         count = self.agents * self.observation_space.shape[0]
         start = STATE.size + 8 * (self.agents + len(self.metrics))
         if len(body) != (expected := start + 8 * count):

@@ -1,4 +1,4 @@
-"""The words of --env-command, and what is wrong with them before anything runs. Local."""
+"""The words of --env-command, and what is wrong with them before anything runs."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ OPERATOR = re.compile(r"(?<!\S)(\d?[<>]+|[|&;]+)")
 
 def check_command(command: str) -> None:
     """Raise ConfigError if the command cannot run, or does not mean what it means to a shell."""
-    program = words_of(command)[0]
+    program = split_command(command)[0]
     if "{" not in program and shutil.which(program) is None:
-        remedy = f"write ./{program}" if shutil.which(f"./{program}") else "check its path and its permissions"
-        raise ConfigError.because("env_command", f"{program!r} is not an executable file or on the PATH; {remedy}")
+        hint = f"write ./{program}" if shutil.which(f"./{program}") else "check its path and its permissions"
+        raise ConfigError.because("env_command", f"{program!r} is not an executable file or on the PATH; {hint}")
     if operator := OPERATOR.search(QUOTED.sub("_", command)):
-        remedy = "leave it out (the output goes to {folder}/solver.log), quote it, or use sh -c '...'"
-        raise ConfigError.because("env_command", f"it runs without a shell, so {operator[0]} has no meaning; {remedy}")
+        hint = "leave it out (the output goes to {folder}/solver.log), quote it, or use sh -c '...'"
+        raise ConfigError.because("env_command", f"it runs without a shell, so {operator[0]} has no meaning; {hint}")
 
 
-def words_of(command: str) -> list[str]:
-    """The program and its arguments. Raises ConfigError."""
+def split_command(command: str) -> list[str]:
+    """Split --env-command into the program and its arguments. Raises ConfigError."""
     try:
         return shlex.split(command)
     except ValueError as error:

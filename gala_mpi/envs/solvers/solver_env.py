@@ -1,4 +1,4 @@
-"""A solver in C, C++ or Fortran as a Gymnasium environment, in either form of launch. Local."""
+"""A solver in C, C++ or Fortran as a Gymnasium environment, in either form of launch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import numpy as np
 from gala_mpi.envs.info_values import DECLARED
 from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.solvers.solver_answers import Declaration, Result
-from gala_mpi.envs.solvers.solver_command import words_of
+from gala_mpi.envs.solvers.solver_command import split_command
 from gala_mpi.envs.solvers.solver_process import SolverProcess
 from gala_mpi.envs.solvers.solver_protocol import RESET, MessageType, Pool, SolverChannel, SolverError, message
 from gala_mpi.envs.spaces import Array
@@ -57,17 +57,18 @@ def side_by_side(config: EnvironmentConfig, instances: Iterable[Instance], argum
 
 
 def make_solver(config: EnvironmentConfig, arguments: Arguments = lambda instance: ()) -> SolverEnv:
-    """The instance that is being constructed. Raises SimulatorError."""
+    """Connect to the solver of the instance that is being made. Raises SimulatorError."""
     instance = current_instance()
     channel = _starting.pop(instance, None) or _start(config, instance, arguments(instance))
     return SolverEnv(channel, instance.index, instance.seed, os.fsencode(instance.folder), config.max_episode_steps)
 
 
 def _start(config: EnvironmentConfig, instance: Instance, arguments: Sequence[str]) -> SolverChannel:
-    timeout_s, folder = SHARE * config.simulator_timeout_s, instance.folder
+    timeout_s = SHARE * config.simulator_timeout_s
+    folder = instance.folder
     channel: SolverChannel
     if config.env_command is not None:
-        words = [*words_of(config.env_command), *arguments]
+        words = [*split_command(config.env_command), *arguments]
         channel = SolverProcess([instance.fill(word) for word in words], timeout_s, folder)
     else:
         assert launched is not None
@@ -85,8 +86,10 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     """
 
     def __init__(self, channel: SolverChannel, index: int, seed: int, folder: bytes, limit: int | None = None) -> None:
-        self.channel, self._name = channel, f"solver instance {index} ({channel.name})"
-        self._limit, self._steps = limit, 0
+        self.channel = channel
+        self._name = f"solver instance {index} ({channel.name})"
+        self._limit = limit
+        self._steps = 0
         self._call: tuple[MessageType, int | None] = (MessageType.RESET, None)
         self._ahead: deque[tuple[tuple[MessageType, int | None], Result | SolverError]] = deque()
         channel.greet(index, seed, folder)
@@ -96,7 +99,8 @@ class SolverEnv(gymnasium.Env[Array, Any]):
             explained = self._explained(error)
             channel.close()
             raise explained from None
-        self.observation_space, self.action_space = self.declared.observation_space, self.declared.action_space
+        self.observation_space = self.declared.observation_space
+        self.action_space = self.declared.action_space
         self.metadata = {"render_modes": [], DECLARED: self.declared.metrics}
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[Array, dict[str, Any]]:
@@ -110,7 +114,7 @@ class SolverEnv(gymnasium.Env[Array, Any]):
         return observations[0], rewards[0], terminated, truncated, metrics
 
     def reset_all(self, seed: int | None) -> Result:
-        """As `reset`, for all agents."""
+        """Begin an episode, and return the result for all agents."""
         if not self._is_ahead(MessageType.RESET, seed):
             self.begin_reset(seed)
             self.finish()
@@ -130,13 +134,15 @@ class SolverEnv(gymnasium.Env[Array, Any]):
     def begin_reset(self, seed: int | None = None) -> None:
         """Request a new episode."""
         super().reset(seed=seed)
-        self._call, self._steps = (MessageType.RESET, seed), 0
+        self._call = (MessageType.RESET, seed)
+        self._steps = 0
         self.channel.send(message(MessageType.RESET, RESET.pack(self.np_random.integers(1, SEEDS))))
 
     def begin_step(self, actions: Any) -> None:
         """Request a step."""
         self._ahead.clear()
-        self._call, self._steps = (MessageType.STEP, None), self._steps + 1
+        self._call = (MessageType.STEP, None)
+        self._steps = self._steps + 1
         self.channel.send(message(MessageType.STEP, np.asarray(actions, np.float64).tobytes()))
 
     def finish(self) -> bool:

@@ -17,7 +17,7 @@ from typing import NoReturn, cast
 from mpi4py import MPI
 
 from gala_mpi import output
-from gala_mpi.envs.solvers.solver_pool import RankPool, uneven
+from gala_mpi.envs.solvers.solver_pool import RankPool, describe_uneven_shares
 from gala_mpi.envs.solvers.solver_protocol import MAGIC, REQUEST_VERSION, VERSION, other_version
 from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR, EXIT_OK
 from gala_mpi.mpi.collective import leave
@@ -26,8 +26,10 @@ from gala_mpi.units import spans
 from gala_mpi.user_code import log_error
 
 ROLL_CALL = struct.Struct("=4sHH")
-LEARNER, SOLVER_RANK = 1, 2
-START_VARIABLE, START_WITHIN_S = "GALA_MPI_START_TIMEOUT_S", 600.0
+LEARNER = 1
+SOLVER_RANK = 2
+START_VARIABLE = "GALA_MPI_START_TIMEOUT_S"
+START_WITHIN_S = 600.0
 WARN_AFTER_S = 30.0
 # In an evaluation some ranks end hours before others, which have deadlines of their own.
 OTHERS_END_WITHIN_S = 86_400.0
@@ -74,7 +76,7 @@ class Launch:
 
 
 def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
-    """The ranks of `world` that belong to a solver, by the roll call. Collective."""
+    """Find the ranks of `world` that belong to a solver, by the roll call. Collective."""
     answers = bytearray(ROLL_CALL.size * world.size)
     own = ROLL_CALL.pack(MAGIC, REQUEST_VERSION, LEARNER)
     call = world.Iallgather([own, MPI.BYTE], [answers, MPI.BYTE])
@@ -85,7 +87,8 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
         _refuse(f"some ranks have not joined within {timeout_s:g} s ({START_VARIABLE}); {MISSING}", speaks=True)
     roles = list(ROLL_CALL.iter_unpack(answers))
     solvers = [rank for rank, role in enumerate(roles) if role != roles[world.rank]]
-    speaks, learners = roles.index(roles[world.rank]) == world.rank, world.size - len(solvers)
+    speaks = roles.index(roles[world.rank]) == world.rank
+    learners = world.size - len(solvers)
     for rank in solvers:
         magic, version, role = roles[rank]
         if (magic, role) != (MAGIC, SOLVER_RANK):
@@ -95,7 +98,7 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
     # With --eval-every there is one instance more, which only the settings tell.
     with_one_more = any(len(solvers) % count == 0 for count in range(learners + 1, len(solvers) + 1, learners))
     if len(solvers) % learners and not with_one_more:
-        _refuse(uneven(learners, len(solvers)), speaks=speaks)
+        _refuse(describe_uneven_shares(learners, len(solvers)), speaks=speaks)
     return solvers
 
 

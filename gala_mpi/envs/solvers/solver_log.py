@@ -1,4 +1,4 @@
-"""The log of a solver, in its instance's folder, its bound on disk, and what an error quotes of it. Local.
+"""The log of a solver, in its instance's folder, its bound on disk, and what an error quotes of it.
 
 Restarts and resumes append to the file. Each begins with a mark, so that no error quotes an earlier process.
 A solver writes straight into the file, so it never waits for us, and nothing that it has written is lost in a crash.
@@ -34,12 +34,12 @@ LONGEST_LINE = 160
 
 
 def log_of(folder: Path, rank: int = 0) -> Path:
-    """The log of one rank of the instance that has this folder."""
+    """Return the path of the log of one rank of the instance that has this folder."""
     return folder / (f"solver-{rank}.log" if rank else "solver.log")
 
 
 def open_log(path: Path) -> BinaryIO:
-    """The file for a process that is about to start. Raises SolverError."""
+    """Open the log for a process that is about to start. Raises SolverError."""
     if path.is_symlink():
         raise SolverError(f"the solver's log {path} is a link, which may lead out of the run; remove it")
     try:
@@ -95,34 +95,34 @@ def _rotate(path: Path, fd: int) -> None:
             older.write(os.pread(fd, LARGEST_BYTES, begin))
             older.flush()
             # What the solver has written meanwhile. Only what comes between these two calls is lost.
-            meanwhile = _end_of(fd, since=status.st_size)
+            meanwhile = _read_end(fd, since=status.st_size)
             os.ftruncate(fd, 0)
             older.write(meanwhile)
             return
     os.ftruncate(fd, 0)
 
 
-def _end_of(fd: int, since: int = 0) -> bytes:
+def _read_end(fd: int, since: int = 0) -> bytes:
     # The position in the file is shared with the solver.
     return os.pread(fd, READ_BYTES, max(os.fstat(fd).st_size - READ_BYTES, since))
 
 
 def quoted(path: Path, held: BinaryIO | None = None, *, keeps_copy: bool = True) -> str:
-    """The cause of a crash in the latest start, or its last lines, as a clause to append to an error; may be empty.
+    """Quote the cause of a crash in the latest start, or its last lines, as a clause to append to an error.
 
-    A file that is `held` open is read even if the solver has removed it. If it `keeps_copy`, the end of a log in a
-    temporary folder is saved for the user to read.
+    The clause may be empty. A file that is `held` open is read even if the solver has removed it. If it `keeps_copy`,
+    the end of a log in a temporary folder is saved for the user to read.
     """
     try:
         if held is None:
             with path.open("rb") as file:
                 return quoted(path, file, keeps_copy=keeps_copy)
-        end = _end_of(held.fileno())
+        end = _read_end(held.fileno())
     except OSError:
         return ""
     if MARK not in end and len(end) < READ_BYTES:
         with contextlib.suppress(OSError), _older(path).open("rb") as older:
-            end = _end_of(older.fileno()) + end
+            end = _read_end(older.fileno()) + end
     end = end.rpartition(MARK)[2]
     cause, last = cause_and_end([" ".join(printable(line).split()) for line in end.splitlines()])
     parts = {"says": cause, "ends with": last}
@@ -131,13 +131,15 @@ def quoted(path: Path, held: BinaryIO | None = None, *, keeps_copy: bool = True)
 
 
 def _shortened(line: str) -> str:
-    """An assertion's line has the condition at its end, after paths and a signature."""
+    """Cut the middle out of a long line, since an assertion has its condition at the end, after paths and a
+    signature.
+    """
     half = LONGEST_LINE // 2
     return line if len(line) <= LONGEST_LINE else f"{line[:half]}...{line[-half:]}"
 
 
 def _lasting(path: Path, end: bytes, keeps_copy: bool) -> str:
-    """The name of a file that has the `end` of the log, also once a temporary folder is gone."""
+    """Return the name of a file that has the `end` of the log, also once a temporary folder is gone."""
     if not is_temporary(path.parent):
         return printable(os.fsencode(path))
     if not keeps_copy:
@@ -151,10 +153,10 @@ def _lasting(path: Path, end: bytes, keeps_copy: bool) -> str:
 
 
 def writers_in(folders: Collection[Path]) -> list[int]:
-    """The processes of this node whose output goes into one of these folders, as that of an MPI solver's ranks does."""
-    found = []
+    """Return the processes of this node whose output goes into one of these folders, as that of an MPI solver does."""
+    writers = []
     for pid in numbered("/proc"):
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/fd/1").readlink().parent in folders:
-                found.append(pid)
-    return found
+                writers.append(pid)
+    return writers

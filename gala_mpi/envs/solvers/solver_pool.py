@@ -1,4 +1,4 @@
-"""The ranks of an MPI solver that serve one learner, and their division into instances. Local.
+"""The ranks of an MPI solver that serve one learner, and their division into instances.
 
 Every request goes to each rank of an instance, so that CLOSE reaches a rank whatever the others do. The first rank
 answers, and any rank may report a failure. Answers carry the instance's number + 1 as their tag; all else has tag 0.
@@ -29,20 +29,36 @@ RESERVED = -1
 IN_USE = "all ranks of the solver are in use; close its other simulators first"
 
 
-def uneven(learners: int, ranks: int) -> str:
-    """What to say of a solver whose ranks cannot be shared."""
+def describe_uneven_shares(learners: int, ranks: int) -> str:
+    """Say that the solver's `ranks` cannot be shared among the `learners`."""
     what = f"{learners} ranks of gala-mpi cannot share {ranks} of the solver evenly"
     return f"{what}; launch the solver on a multiple of {learners} ranks"
 
 
 class RankPool:
-    """The share of one `learner` of so many in the solver's `ranks` in `comm`."""
+    """The share of one learner in the ranks of an MPI solver, and its division into instances.
+
+    Every request goes to each rank of an instance, so that CLOSE reaches a rank whatever the others do. The first rank
+    answers, and any rank may report a failure. Answers carry the instance's number + 1 as their tag, and all else has
+    tag 0. The learners share the solver's ranks in order, and instances for evaluation come last. A rank serves whoever
+    writes to it first.
+
+    Args:
+        comm: Holds the learners and the solver.
+        ranks: The solver's ranks in `comm`.
+        learner: This learner's number.
+        learners: The number of learners.
+    """
 
     def __init__(self, comm: MPI.Intracomm, ranks: list[int], learner: int, learners: int) -> None:
-        self._comm, self._all, self._learner, self._learners = comm, ranks, learner, learners
+        self._comm = comm
+        self._all = ranks
+        self._learner = learner
+        self._learners = learners
         # Places in `ranks`. Each has one learner even if the shares are uneven: somebody must close it.
         self._share = range(learner * len(ranks) // learners, (learner + 1) * len(ranks) // learners)
-        self._reserved, self._evaluators = range(0), 0
+        self._reserved = range(0)
+        self._evaluators = 0
         self.after_close: list[Callable[[], object]] = []
         self._instances: dict[int, SolverRanks] = {}
         self._sending: list[MPI.Request] = []
@@ -56,13 +72,14 @@ class RankPool:
         return [self._all[place] for place in (*self._share, *self._reserved)]
 
     def reserve(self, simulators: int, evaluators: int) -> None:
-        """Set an instance aside for each of the first `evaluators` learners, who all have so many `simulators`.
+        """Set an instance aside for each of the first `evaluators` learners, who each have `simulators` for training.
 
-        Local, but all learners must do it alike. Raises ConfigError.
+        It is not collective, but all learners must do it alike. Raises ConfigError.
         """
         if not evaluators:
             return
-        training, total = self._learners * simulators, len(self._all)
+        training = self._learners * simulators
+        total = len(self._all)
         size, rest = divmod(total, instances := training + evaluators)
         if rest:
             raise ConfigError.because(
@@ -74,13 +91,22 @@ class RankPool:
         if self._instances and (share, evaluators) != (self._share, self._evaluators):
             raise ConfigError.because("eval_every", "the solver's ranks cannot be divided anew; start another job")
         first = (training + self._learner) * size
-        self._share, self._evaluators = share, evaluators
+        self._share = share
+        self._evaluators = evaluators
         self._reserved = range(first, first + size * (self._learner < evaluators))
 
     def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> SolverRanks:
-        """One of so many instances of equal size, until it is closed. Raises SolverError."""
+        """Take an instance, until it is closed. Raises SolverError.
+
+        Args:
+            number: The instance's number among this learner's.
+            instances: Into how many instances of equal size the learner's share is divided.
+            timeout_s: The time that an answer may take.
+            evaluation: Whether it serves an evaluation, which gets the reserved instance if there is one.
+        """
         if evaluation and self._reserved and instances == 1:
-            number, places = RESERVED, self._reserved
+            number = RESERVED
+            places = self._reserved
         else:
             places = self._places(number, instances)
         if number not in self._instances:
@@ -89,12 +115,13 @@ class RankPool:
         instance = self._instances[number]
         if instance.taken:
             raise SolverError(IN_USE)
-        instance.taken, instance.timeout_s = True, timeout_s
+        instance.taken = True
+        instance.timeout_s = timeout_s
         return instance
 
     def _places(self, number: int, instances: int) -> range:
         if len(self._all) % self._learners and not self._evaluators:
-            raise SolverError(uneven(self._learners, len(self._all)))
+            raise SolverError(describe_uneven_shares(self._learners, len(self._all)))
         size, rest = divmod(len(self._share), instances)
         if any(one.taken and (rest or len(one.ranks) != size) for one in self._instances.values()):
             raise SolverError(IN_USE)
@@ -107,8 +134,8 @@ class RankPool:
             raise SolverError("the solver's ranks cannot be divided anew within a job; keep the number of simulators")
         return self._share[number * size : (number + 1) * size]
 
-    def ranks_of_each(self) -> int:
-        """The size of the instances that have been taken."""
+    def instance_size(self) -> int:
+        """Return the number of ranks in each instance that has been taken."""
         return max((len(one.ranks) for one in self._instances.values()), default=0)
 
     def local_processes(self) -> list[int]:
@@ -123,27 +150,28 @@ class RankPool:
             self._sending += [self._comm.Isend([sent, MPI.BYTE], rank) for rank in ranks]
 
     def poll(self, tag: int) -> tuple[int, bytearray] | None:
-        """The sender and the bytes of the next message with this tag, if it has arrived whole."""
+        """Return the sender and the bytes of the next message with this tag, if it has arrived whole."""
         with self._lock:
             if tag not in self._receiving:
-                found = self._comm.Improbe(MPI.ANY_SOURCE, tag, self._status)
-                if found is None:
+                probed = self._comm.Improbe(MPI.ANY_SOURCE, tag, self._status)
+                if probed is None:
                     return None
                 room = bytearray(self._status.Get_count(MPI.BYTE))
-                self._receiving[tag] = found.Irecv([room, MPI.BYTE]), self._status.source, room
+                self._receiving[tag] = probed.Irecv([room, MPI.BYTE]), self._status.source, room
             return self._receiving.pop(tag)[1:] if self._receiving[tag][0].Test() else None
 
     def close(self) -> list[int]:
         """Tell all ranks to leave their main loops; returns those that have not called gala_close in time."""
         self.post(self._ranks, message(MessageType.CLOSE))
-        waiting, instances = set(self._ranks), self._instances.values()
+        waiting = set(self._ranks)
+        instances = self._instances.values()
 
         def closed() -> bool:
             for instance in instances:
-                # A late answer must be taken for its sender to go on.
+                # A late answer must be taken for its sender to continue.
                 self.poll(instance.tag)
-            while found := self.poll(0):
-                waiting.discard(found[0])
+            while arrival := self.poll(0):
+                waiting.discard(arrival[0])
             return not waiting
 
         timeout_s = max((one.timeout_s for one in instances), default=CLOSE_UNUSED_WITHIN_S)
@@ -162,25 +190,32 @@ class SolverRanks:
     """A `SolverChannel` to the ranks of one instance. MPI cannot start them again, so a restart reuses them."""
 
     def __init__(self, pool: RankPool, ranks: list[int], first: int, tag: int) -> None:
-        self._pool, self.ranks, self._first, self.tag = pool, ranks, first, tag
+        self._pool = pool
+        self.ranks = ranks
+        self._first = first
+        self.tag = tag
         self.name = f"world rank {ranks[0]}" if len(ranks) == 1 else f"world ranks {ranks[0]} to {ranks[-1]}"
-        self.taken, self.idle, self.timeout_s = False, True, 0.0
+        self.taken = False
+        self.idle = True
+        self.timeout_s = 0.0
         self._spaces: bytes | None = None
         self.folder: Path | None = None
-        self._greeting, self._last_sender = False, 0
+        self._greeting = False
+        self._last_sender = 0
         self._failure = "has not answered"
 
     def greet(self, index: int, seed: int, folder: bytes) -> None:
         """Tell the instance which it is, the first time."""
         if self.folder is None:
-            self.folder, self._greeting = Path(os.fsdecode(folder)), True
+            self.folder = Path(os.fsdecode(folder))
+            self._greeting = True
             logs = [log_of(self.folder, rank) for rank in range(len(self.ranks))]
             self._pool.after_close.append(LogLimit(logs).close)
             identity = WELCOME.pack(index, seed, self._first, len(self.ranks))
             self.send(message(MessageType.WELCOME, identity + folder))
 
     def declaration(self) -> bytes:
-        """Its SPACES. Raises SolverError."""
+        """Return the body of the instance's SPACES message. Raises SolverError."""
         if self._greeting:
             self._greeting = False
             self._spaces = self.receive(MessageType.SPACES)
@@ -189,7 +224,7 @@ class SolverRanks:
         return self._spaces
 
     def last_words(self) -> str:
-        """The end of the log of the rank that has sent the last message, as a clause to append to an error."""
+        """Quote the log of the rank that has sent the last message, as a clause to append to an error."""
         return quoted(log_of(self.folder, self._last_sender)) if self.folder else ""
 
     def send(self, message: bytes) -> None:
@@ -198,20 +233,20 @@ class SolverRanks:
         self._pool.post(self.ranks, message)
 
     def receive(self, kind: MessageType) -> bytes:
-        """The answer. Raises SolverError."""
-        found: tuple[int, bytearray] | None = None
+        """Wait for the answer, and return its body. Raises SolverError."""
+        arrival: tuple[int, bytearray] | None = None
 
         def arrived() -> bool:
             nonlocal found
-            found = self._pool.poll(self.tag)
-            return found is not None
+            arrival = self._pool.poll(self.tag)
+            return arrival is not None
 
         wait_until(arrived, self.timeout_s)
         try:
-            if found is None:
+            if arrival is None:
                 raise SolverError(silence(kind, self.timeout_s))
-            self._last_sender = self.ranks.index(found[0])
-            answer = answer_in(found[1], kind)
+            self._last_sender = self.ranks.index(arrival[0])
+            answer = answer_in(arrival[1], kind)
         except SolverError as error:
             self._failure = str(error)
             raise

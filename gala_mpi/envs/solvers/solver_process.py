@@ -1,4 +1,4 @@
-"""A solver as a child process (`--env-command`), reached through a socket pair that it inherits. Local.
+"""A solver as a child process (`--env-command`), reached through a socket pair that it inherits.
 
 The pair has no address, so no other program can connect to it.
 """
@@ -20,8 +20,8 @@ from gala_mpi.envs.solvers.solver_protocol import (
     MessageType,
     SolverError,
     answer_in,
-    length_of,
     message,
+    message_length,
     silence,
 )
 from gala_mpi.envs.workers.channel import CLOSE_WITHIN_S
@@ -42,8 +42,13 @@ class SolverProcess:
     """
 
     def __init__(self, words: list[str], timeout_s: float, folder: Path | None = None) -> None:
-        self.name, self._timeout_s, self._folder, self._greeted = words[0], timeout_s, folder, False
-        self._unsent, self._deadline_s, self._idle = memoryview(b""), 0.0, False
+        self.name = words[0]
+        self._timeout_s = timeout_s
+        self._folder = folder
+        self._greeted = False
+        self._unsent = memoryview(b"")
+        self._deadline_s = 0.0
+        self._idle = False
         try:
             with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
                 # Held open, as a solver may clear its folder.
@@ -69,19 +74,24 @@ class SolverProcess:
             self.send(message(MessageType.WELCOME, WELCOME.pack(index, seed, 0, 1) + folder))
 
     def declaration(self) -> bytes:
-        """Its SPACES. Raises SolverError. The deadline begins now: until here it has shared the cores with others."""
+        """Return the body of the solver's SPACES message. Raises SolverError.
+
+        The deadline begins now, since until here the solver has shared the cores with others.
+        """
         self._deadline_s = _native.running_s() + self._timeout_s
         answer = self.receive(MessageType.SPACES)
         self._tree.note()
         return answer
 
     def last_words(self) -> str:
-        """What its log says of a failure, as a clause to append to an error."""
+        """Quote what the solver's log says of a failure, as a clause to append to an error."""
         return quoted(log_of(self._folder), self._log) if self._folder and self._log and not self._log.closed else ""
 
     def send(self, message: bytes) -> None:
         """Send what the socket takes at once; `receive` sends the rest."""
-        self._unsent, self._deadline_s, self._idle = memoryview(message), _native.running_s() + self._timeout_s, False
+        self._unsent = memoryview(message)
+        self._deadline_s = _native.running_s() + self._timeout_s
+        self._idle = False
         self._write()
 
     def _write(self) -> None:
@@ -94,11 +104,11 @@ class SolverProcess:
             self._unsent = memoryview(b"")
 
     def receive(self, kind: MessageType) -> bytes:
-        """The answer. Raises SolverError."""
+        """Wait for the answer, and return its body. Raises SolverError."""
         # A healthy instance may have been held up by its full socket, while we waited for another.
         self._deadline_s = max(self._deadline_s, _native.running_s() + self._timeout_s / 10)
         received = bytearray()
-        while len(received) < HEADER.size or len(received) < length_of(received):
+        while len(received) < HEADER.size or len(received) < message_length(received):
             chunk = self._read()
             if chunk:
                 received += chunk
@@ -111,7 +121,7 @@ class SolverProcess:
                 when = "it called gala_connect and gala_declare" if kind == MessageType.SPACES else "it got GALA_STOP"
                 raise SolverError(f"{self._ending()} before {when}")
         # A failure may follow a result at once: it is the answer that matters.
-        first = length_of(received)
+        first = message_length(received)
         answer = answer_in(received[:first], kind)
         if len(received) > first:
             answer_in(received[first:], kind)
@@ -120,7 +130,7 @@ class SolverProcess:
         return answer
 
     def _read(self) -> bytes | None:
-        """The next bytes; empty if the solver has ended, None at the deadline."""
+        """Return the next bytes, which are empty if the solver has ended, or None at the deadline."""
         while (left_s := self._deadline_s - _native.running_s()) > 0:
             self._poller.register(self._socket, select.POLLIN | (select.POLLOUT if self._unsent else 0))
             ready = self._poller.poll(1000 * min(left_s, POLL_EVERY_S))

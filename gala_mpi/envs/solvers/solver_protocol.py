@@ -37,8 +37,11 @@ HEADER = struct.Struct("=4sHHQ")
 WELCOME = SPACES = struct.Struct("=4i")
 RESET = struct.Struct("=i")
 RUNNING, TERMINATED, TRUNCATED = range(3)
-MOST_OBSERVATIONS, MOST_ACTIONS = 2**24, 2**20
-MOST_AGENTS, MOST_METRICS, LONGEST_NAME = 4096, 32, 48
+MOST_OBSERVATIONS = 2**24
+MOST_ACTIONS = 2**20
+MOST_AGENTS = 4096
+MOST_METRICS = 32
+LONGEST_NAME = 48
 LONGEST_BODY = 8 * (1 + MOST_AGENTS + MOST_METRICS + MOST_OBSERVATIONS)
 LONGEST_TEXT = 300
 
@@ -62,7 +65,7 @@ class SolverError(SimulatorError):
 
 
 class SolverChannel(Protocol):
-    """The learner's connection to one instance of a solver. Its methods are local."""
+    """The learner's connection to one instance of a solver."""
 
     name: str
 
@@ -70,16 +73,18 @@ class SolverChannel(Protocol):
         """Tell the instance which it is, unless that has been done. It does not wait."""
 
     def declaration(self) -> bytes:
-        """Its SPACES, after `greet`. Raises SolverError, at the latest at the deadline."""
+        """Return the body of its SPACES message, after `greet`. Raises SolverError, at the latest at the deadline."""
 
     def last_words(self) -> str:
-        """The end of its log, as a clause to append to an error; empty if it has printed nothing."""
+        """Quote the end of its log, as a clause to append to an error. It is empty if nothing was printed."""
 
     def send(self, message: bytes) -> None:
         """Send a request. If that fails, `receive` raises."""
 
     def receive(self, kind: MessageType) -> bytes:
-        """The answer, which must be of this kind. Raises SolverError, at the latest at the deadline."""
+        """Return the body of the answer, which must be of this kind. Raises SolverError, at the latest at the
+        deadline.
+        """
 
     def close(self) -> None:
         """Give the instance up."""
@@ -92,33 +97,44 @@ class Pool(Protocol):
     """What is to be done once they have closed."""
 
     def reserve(self, simulators: int, evaluators: int) -> None:
-        """Set an instance aside for each of the first learners, who all have so many others. Raises ConfigError."""
+        """Set an instance aside for each of the first `evaluators` learners, who each have `simulators`. Raises
+        ConfigError.
+        """
 
     def take(self, number: int, instances: int, timeout_s: float, *, evaluation: bool = False) -> SolverChannel:
-        """One of so many instances of equal size, until it is closed. Local. Raises SolverError."""
+        """Take an instance, until it is closed. Raises SolverError.
 
-    def ranks_of_each(self) -> int:
-        """The size of the instances that have been taken."""
+        Args:
+            number: The instance's number among this learner's.
+            instances: Into how many instances of equal size the learner's share is divided.
+            timeout_s: The time that an answer may take.
+            evaluation: Whether it serves an evaluation.
+        """
+
+    def instance_size(self) -> int:
+        """Return the number of ranks in each instance that has been taken."""
 
     def local_processes(self) -> list[int]:
         """Return the ids of those that run on this node. They are the launcher's children, and not the learner's."""
 
 
 def message(kind: MessageType, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
-    """A message with its header."""
+    """Return a message with its header."""
     return HEADER.pack(MAGIC, version, kind, len(body)) + body
 
 
 def other_version(version: int) -> str:
-    """What to say of a solver that was built for another protocol."""
+    """Say that a solver was built for another protocol, and what to do."""
     return (
         f"uses protocol version {version}, and this gala-mpi {VERSION}; rebuild it with the library in "
         "`gala-mpi --solver-dir`"
     )
 
 
-def length_of(received: bytes | bytearray) -> int:
-    """The bytes of the whole message that begins with `received`. Raises SolverError if that has no valid header."""
+def message_length(received: bytes | bytearray) -> int:
+    """Return the size in bytes of the message that begins with `received`. Raises SolverError if its header
+    is invalid.
+    """
     if len(received) < HEADER.size:
         raise SolverError(f"sent a short message: {len(received)} bytes, less than a header")
     magic, version, _, length = HEADER.unpack_from(received)
@@ -132,8 +148,8 @@ def length_of(received: bytes | bytearray) -> int:
 
 
 def answer_in(received: bytes | bytearray, expected: MessageType) -> bytes:
-    """One whole message. Raises SolverError if it is malformed, of another kind, or reports a failure."""
-    if len(received) != (length := length_of(received)):
+    """Return the body of one whole message. Raises SolverError if it is malformed, of another kind, or a failure."""
+    if len(received) != (length := message_length(received)):
         what = "a short message" if len(received) < length else "more than one message"
         raise SolverError(f"sent {what}: {len(received):,} bytes instead of {length:,}")
     _, _, kind, _ = HEADER.unpack_from(received)
@@ -146,11 +162,11 @@ def answer_in(received: bytes | bytearray, expected: MessageType) -> bytes:
 
 
 def printable(text: bytes) -> str:
-    """Any bytes of a solver, as text that cannot break a line or control a terminal."""
+    """Convert any bytes of a solver to text that cannot break a line or control a terminal."""
     return "".join(letter if letter.isprintable() else " " for letter in text.decode(errors="replace"))
 
 
 def silence(expected: MessageType, timeout_s: float) -> str:
-    """What to say of a solver whose answer has not come."""
+    """Say that a solver's answer has not come, and what to do."""
     calls = "gala_connect and gala_declare" if expected == MessageType.SPACES else "gala_send"
     return f"has not called {calls} within {timeout_s:g} s; if it needs longer, raise --simulator-timeout-s"

@@ -1,4 +1,4 @@
-"""Solvers that compute at the same time: all get their request before any answer is awaited. Local."""
+"""Solvers that compute at the same time: all get their request before any answer is awaited."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ TRANSPARENT_RESETS = (gymnasium.Wrapper.reset, gymnasium.ObservationWrapper.rese
 
 
 class SolverVectorEnv(SerialVectorEnv):
-    """Behind a wrapper that may change actions they step one after the other.
+    """Solvers that compute at the same time: all get their request before any answer is awaited.
 
-    They reset so behind one with a `reset` of its own, which may write the files of the next episode, and between
-    episodes behind any: it may yet read the files of the last step.
+    Behind a wrapper that may change actions, they step one after the other. They reset one after the other behind a
+    wrapper with a `reset` of its own, which may write the files of the next episode, and between episodes behind any
+    wrapper, which may yet read the files of the last step.
     """
 
     def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
@@ -36,13 +37,13 @@ class SolverVectorEnv(SerialVectorEnv):
         solvers = self._solvers("step", TRANSPARENT_STEPS)
         for index, solver in solvers.items():
             solver.begin_step(actions[index * self.agents : (index + 1) * self.agents])
-        if (ended := [index for index, solver in solvers.items() if self._finish(solver)]) and self.resting is None:
+        if (ended := [index for index, solver in solvers.items() if self._finish(solver)]) and self.paused is None:
             bare = self._solvers("step", ())
             self._reset_together([(bare[index], None) for index in ended if index in bare])
         return super().step(actions)
 
     def last_words(self, index: int) -> str:
-        """The end of a solver's log, as a clause to append to an error about it."""
+        """Quote the end of a solver's log, as a clause to append to an error about it."""
         env = self.envs[index]
         solver = env.env if isinstance(env, SolverAgents) else env.unwrapped
         return solver.channel.last_words() if isinstance(solver, SolverEnv) else ""
@@ -58,11 +59,13 @@ class SolverVectorEnv(SerialVectorEnv):
         return solver.finish()
 
     def _solvers(self, method: str, transparent: Collection[object]) -> dict[int, SolverEnv]:
-        """By index, those whose wrappers all have a `transparent` method. A lone one has nobody to overlap with."""
-        found = {}
-        for index, env in self.awake() if len(self.envs) > 1 else ():
+        """Return, by index, the solvers whose wrappers all have a `transparent` method. A lone one overlaps with
+        nobody.
+        """
+        solvers = {}
+        for index, env in self.unpaused() if len(self.envs) > 1 else ():
             while isinstance(env, gymnasium.Wrapper) and getattr(getattr(env, method), "__func__", None) in transparent:
                 env = env.env
             if isinstance(solver := env.env if isinstance(env, SolverAgents) else env, SolverEnv):
-                found[index] = solver
-        return found
+                solvers[index] = solver
+        return solvers

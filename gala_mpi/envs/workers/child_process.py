@@ -1,4 +1,4 @@
-"""What the child processes of a rank share: their environment, their signals, and their end with the rank. Local."""
+"""What the child processes of a rank share: their environment, their signals, and their end with the rank."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LAUNCHERS = ("PMI", "OMPI_", "PRTE_", "HYD", "I_MPI_PMI", "SLURM_STEP_ID", "SLUR
 
 
 def child_environment() -> dict[str, str]:
-    """The rank's variables without the launcher's, and one thread unless the user asks for more."""
+    """Return the rank's variables without the launcher's, and with one thread unless the user asks for more."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS)}
     return {"OMP_NUM_THREADS": "1"} | inherited
 

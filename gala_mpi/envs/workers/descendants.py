@@ -41,7 +41,7 @@ Processes = dict[int, int]
 
 
 def read_proc(pid: int, name: str) -> bytes:
-    """A file of /proc/PID; empty if the process is gone, or is another user's."""
+    """Read a file of /proc/PID. It is empty if the process is gone, or is another user's."""
     try:
         with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
             return file.readall()
@@ -50,19 +50,19 @@ def read_proc(pid: int, name: str) -> bytes:
 
 
 def start_time(pid: int) -> int | None:
-    """When a process began, in ticks since the boot; None if it has ended."""
+    """Return when a process began, in ticks since the boot, or None if it has ended."""
     fields = read_proc(pid, "stat").rpartition(b")")[2].split()
     return int(fields[START_TIME]) if fields and fields[STATE] != b"Z" else None
 
 
 def private_bytes(pid: int) -> int:
-    """The anonymous memory of a process; 0 if it has ended."""
+    """Return the anonymous memory of a process, also what is swapped out, or 0 if it has ended."""
     lines = read_proc(pid, "status").splitlines()
     return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
 
 
 def numbered(folder: str) -> list[int]:
-    """The processes or threads that a folder of /proc lists."""
+    """Return the processes or threads that a folder of /proc lists."""
     try:
         return [int(name) for name in os.listdir(folder) if name.isdecimal()]  # noqa: PTH208
     except OSError:
@@ -70,51 +70,58 @@ def numbered(folder: str) -> list[int]:
 
 
 def descendants(pid: int, spared: Collection[int] = ()) -> Processes:
-    """The processes below `pid`, without its `spared` children and theirs."""
-    found: Processes = {}
+    """Return the processes below `pid`, without its `spared` children and theirs."""
+    processes: Processes = {}
     for thread in numbered(f"/proc/{pid}/task"):
         for child in map(int, read_proc(pid, f"task/{thread}/children").split()):
             if child not in spared and (started := start_time(child)) is not None:
-                found |= {child: started} | descendants(child)
-    return found
+                processes |= {child: started} | descendants(child)
+    return processes
 
 
 def running(processes: Processes) -> Processes:
-    """Those of them that have not ended."""
+    """Return those of the `processes` that have not ended."""
     return {pid: started for pid, started in processes.items() if start_time(pid) == started}
 
 
 def marked(mark: str, since: int) -> Processes:
-    """The processes with this mark. None began before the start time `since`."""
+    """Return the processes with this mark, of which none began before the start time `since`."""
     prefix = f"{OWNERS_VARIABLE}=".encode()
-    found: Processes = {}
+    processes: Processes = {}
     for pid in numbered("/proc"):
         # Not the variables of older processes: reading them blocks if one hangs in a file system.
         if (started := start_time(pid)) is not None and started >= since:
             variables = read_proc(pid, "environ").split(b"\0")
             if any(one.startswith(prefix) and mark.encode() in one for one in variables):
-                found[pid] = started
-    return found
+                processes[pid] = started
+    return processes
 
 
 def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Processes:
-    """Signal the `noted` processes, the `marked` ones, and all below them; returns which these were."""
-    found = running(noted) | marked(mark, since)
-    for pid in list(found):
-        found |= descendants(pid)
-    for pid in found:
+    """Signal some processes and all below them, and return which these were.
+
+    Args:
+        number: The signal.
+        mark: Selects the processes that have it.
+        since: A start time before which no process with the mark began.
+        noted: Further processes, which may have dropped the mark.
+    """
+    processes = running(noted) | marked(mark, since)
+    for pid in list(processes):
+        processes |= descendants(pid)
+    for pid in processes:
         with contextlib.suppress(OSError):
             os.kill(pid, number)
-    return found
+    return processes
 
 
 def kill(mark: str, since: int, noted: Processes) -> None:
     """Send SIGKILL as `send` does, until no further process turns up, and wait briefly for their end."""
     for _ in range(MOST_SWEEPS):
-        found = send(signal.SIGKILL, mark, since, noted)
-        if found.keys() <= noted.keys():
+        processes = send(signal.SIGKILL, mark, since, noted)
+        if processes.keys() <= noted.keys():
             break
-        noted = noted | found
+        noted = noted | processes
     _wait_for(noted)
 
 
@@ -125,7 +132,8 @@ def _wait_for(processes: Processes) -> None:
 
 
 def _await_end(rank: int, folders: set[bytes]) -> Processes:
-    """Returns once the rank is dead: what it has started while it had simulators, unless it has closed them all.
+    """Wait until the rank is dead, and return what it has started while it had simulators, unless it has closed them
+    all.
 
     `folders` then holds the temporary folders that it has left.
     """

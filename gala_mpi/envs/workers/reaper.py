@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 @contextlib.contextmanager
 def signals_blocked() -> Iterator[None]:
-    """A child that starts within the block takes over a mask that holds these signals back."""
+    """Block the HEARD signals, so that a child that starts within the block inherits a mask that holds them back."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
     try:
         yield
@@ -125,7 +125,7 @@ class Reaper:
             del os.environ[OWNERS_VARIABLE]
 
     def _start(self) -> int:
-        """Returns the pipe to the reaper."""
+        """Start the reaper, and return the pipe to it."""
         arguments = [str(self._pid), self._mark, str(self._since)]
         theirs, ours = os.pipe()
         try:
@@ -161,7 +161,7 @@ _reaper_of = functools.cache(Reaper)
 
 
 def own_reaper() -> Reaper:
-    """The reaper of this process."""
+    """Return the reaper of this process."""
     return _reaper_of(os.getpid())
 
 

@@ -28,7 +28,7 @@ from gala_mpi.envs.rows import Failure, Info, RowVectorEnv, Stepped, successors
 from gala_mpi.envs.spaces import Array, Space
 from gala_mpi.envs.workers.channel import CLOSE_WITHIN_S, STACK_WITHIN_S, ChildProcess, LostWorkerError
 from gala_mpi.envs.workers.descendants import private_bytes
-from gala_mpi.envs.workers.worker import BeforeReset, Made, Maker, Requests, row_of
+from gala_mpi.envs.workers.worker import BeforeReset, Maker, VectorSpaces, WorkerServer, row_type
 from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
 from gala_mpi.user_code import SimulatorError
 
@@ -40,20 +40,22 @@ log = logging.getLogger(__name__)
 
 
 class Worker(ChildProcess):
-    """A child process that makes and steps the simulators `numbers`. Its first answer is that of `Requests.make`."""
+    """A child process that makes and steps the simulators `numbers`. `WorkerServer.make` gives its first answer."""
 
     def __init__(
         self, make: Maker, numbers: range, memory_fd: int, timeout_s: float, restarts: Sequence[int] = ()
     ) -> None:
         which = f"simulator {numbers[0]}" if len(numbers) == 1 else f"simulators {numbers[0]} to {numbers[-1]}"
-        super().__init__(Requests, f"{which} of this rank", timeout_s, fds=[memory_fd])
+        super().__init__(WorkerServer, f"{which} of this rank", timeout_s, fds=[memory_fd])
         self.numbers = numbers
         self.lost = False
         self._first_bytes = 0
         self.send("make", make, numbers, restarts, memory_fd)
 
     def growth(self) -> float:
-        """Its memory's growth since the first call, as a multiple of the growth that is worth a new worker."""
+        """Return how far its memory has grown since the first call, as a multiple of the growth that is worth a new
+        worker.
+        """
         now_bytes = private_bytes(self.tree.process.pid)
         self._first_bytes = self._first_bytes or now_bytes
         return (now_bytes - self._first_bytes) / max(self._first_bytes, GROWTH_BYTES)
@@ -99,7 +101,8 @@ class WorkerVectorEnv(RowVectorEnv):
                 self._workers.append(Worker(make, range(first, following), self._memory_fd, self._timeout_s))
             self._take_spaces([self._started(place) for place in range(len(self._workers))])
             self.num_envs = len(numbers) * self.agents
-            row, own = row_of(self.observations), self.rows_of(numbers)
+            row = row_type(self.observations)
+            own = self.simulator_rows(numbers)
             # Workers find a row by its simulator's number.
             os.ftruncate(self._memory_fd, own.stop * row.itemsize)
             self._rows = np.ndarray(own.stop, row, mmap.mmap(self._memory_fd, own.stop * row.itemsize))[own]
@@ -110,10 +113,10 @@ class WorkerVectorEnv(RowVectorEnv):
             self.close_extras()
             raise
 
-    def _started(self, place: int) -> Made:
+    def _started(self, place: int) -> VectorSpaces:
         """Wait until a worker has made its simulators. One that is lost meanwhile gets a second try."""
         worker = self._workers[place]
-        made: Made
+        made: VectorSpaces
         try:
             made = worker.receive(self._trial_limit_s)
         except LostWorkerError as error:
@@ -129,14 +132,14 @@ class WorkerVectorEnv(RowVectorEnv):
             log.warning("simulator restart at the start: %s", error, extra=output.event("env_restart"))
         return made
 
-    def _take_spaces(self, made: list[Made]) -> None:
+    def _take_spaces(self, made: list[VectorSpaces]) -> None:
         self.single_observation_space, self.single_action_space, self.agents, self.chain = made[0]
         for worker, others in zip(self._workers, made, strict=True):
             self._compare(worker, others)
         # Dict spaces are equal in any order, and each process may have its own.
         self.arrange(self.single_observation_space)
 
-    def _compare(self, worker: Worker, made: Made) -> None:
+    def _compare(self, worker: Worker, made: VectorSpaces) -> None:
         worker.tree.note()
         if made[:2] != (self.single_observation_space, self.single_action_space):
             raise SimulatorError(f"{worker.name}: other spaces than simulator 0: {made[:2]}")
@@ -149,27 +152,26 @@ class WorkerVectorEnv(RowVectorEnv):
         """Have all workers make rows in the key order of `space`."""
         super().arrange(space)
         for worker in self._workers:
-            worker.send("arrange", space)
+            worker.send("forward", "arrange", space)
         self._answers()
 
-    def rest(self, indices: Collection[int]) -> None:
-        """See `RowVectorEnv`."""
+    def pause(self, indices: Collection[int]) -> None:
+        """Give these simulators no step and no reset, and resume the others."""
         # An evaluation chooses the seeds of its episodes, and is short.
         self._replaces_grown = False
         for worker in self._workers:
             places = [place for place, index in enumerate(self._indices(worker)) if index in indices]
-            worker.send("rest", places, answered=False)
+            worker.send("forward", "pause", places, answered=False)
 
     def picture(self) -> tuple[Array, float | None]:
-        """What the first simulator renders, and its frames per second. Raises SimulatorError."""
-        self._workers[0].send("picture")
-        found: tuple[Array, float | None] = self._workers[0].receive()
-        return found
+        """Return what the first simulator renders, and its frames per second. Raises SimulatorError."""
+        picture: tuple[Array, float | None] = self._workers[0].call("forward", "picture")
+        return picture
 
     def values_so_far(self) -> list[dict[str, float]]:
-        """The user's metrics of each simulator's current episode."""
+        """Return the user's metrics of each simulator's current episode."""
         for worker in self._workers:
-            worker.send("values_so_far")
+            worker.send("forward", "values_so_far")
         return list(itertools.chain.from_iterable(self._answers()))
 
     def reset(
@@ -182,7 +184,7 @@ class WorkerVectorEnv(RowVectorEnv):
     def begin(self, indices: range, seeds: Sequence[int | None]) -> tuple[Array, Info]:
         """Begin an episode in these simulators."""
         info = self._request("begin", indices, seeds)
-        return self._rows["shown"].copy(), info
+        return self._rows["observation"].copy(), info
 
     def rebuild(self, indices: range, restarts: Sequence[int]) -> list[Failure]:
         """Have a simulator made anew in its worker, or replace a worker that is lost."""
@@ -193,8 +195,7 @@ class WorkerVectorEnv(RowVectorEnv):
             own = restarts[indices.start : indices.stop]
             worker = self._workers[place] = Worker(self._make, old.numbers, self._memory_fd, self._timeout_s, own)
             self._compare(worker, worker.receive())
-            worker.send("arrange", self.single_observation_space)
-            worker.receive()
+            worker.call("forward", "arrange", self.single_observation_space)
         except (SimulatorError, OSError) as error:
             self._workers[place].abandon()
             return [Failure(indices, error)]
@@ -213,14 +214,16 @@ class WorkerVectorEnv(RowVectorEnv):
     def step(self, actions: Array) -> Stepped:
         """Take `actions` (N, ...), and begin a new episode where one ends."""
         for worker in self._workers:
-            worker.send("step", actions[self.rows_of(self._indices(worker))])
-        info, rows = self._gather(self._workers), self._rows
-        terminated, truncated = rows["terminated"].copy(), rows["truncated"].copy()
+            worker.send("step", actions[self.simulator_rows(self._indices(worker))])
+        info = self._gather(self._workers)
+        rows = self._rows
+        terminated = rows["terminated"].copy()
+        truncated = rows["truncated"].copy()
         if over := (terminated | truncated).nonzero()[0].tolist():
             finals = info["final_obs"] = np.empty(self.num_envs, object)
             for index in over:
                 finals[index] = rows["final"][index].copy()
-        return rows["shown"].copy(), rows["reward"].copy(), terminated, truncated, info
+        return rows["observation"].copy(), rows["reward"].copy(), terminated, truncated, info
 
     def _request(self, method: str, indices: range, values: Sequence[int | None]) -> Info:
         """Call a method of the workers that have some of these simulators, each with its part of `values`."""
@@ -236,15 +239,15 @@ class WorkerVectorEnv(RowVectorEnv):
         return info
 
     def _gather(self, workers: list[Worker]) -> Info:
-        """The infos that these workers answer with, as one."""
+        """Wait for the infos that these workers answer with, and join them."""
         info: Info = {"present": np.zeros(self.num_envs, np.bool_)} if self.agents > 1 else {}
         for worker in workers:
             ahead: BeforeReset | None = None
             try:
-                while isinstance(told := worker.receive(), BeforeReset):
-                    ahead = told
-                if told:
-                    self._join(info, worker, told)
+                while isinstance(answer := worker.receive(), BeforeReset):
+                    ahead = answer
+                if answer:
+                    self._join(info, worker, answer)
             except SimulatorError as error:
                 failed = self._indices(worker)
                 if self.tolerant:
@@ -259,17 +262,17 @@ class WorkerVectorEnv(RowVectorEnv):
                     self._join(info, worker, ahead.info)
         return info
 
-    def _join(self, info: Info, worker: Worker, told: Info) -> None:
+    def _join(self, info: Info, worker: Worker, answer: Info) -> None:
         own = self._indices(worker)
-        if "present" in info and "present" in told:
-            info["present"][self.rows_of(own)] = told["present"]
-        if "masks" in told:
+        if "present" in info and "present" in answer:
+            info["present"][self.simulator_rows(own)] = answer["present"]
+        if "masks" in answer:
             info["masks"] = True
-        for index, values in told.get("ended", {}).items():
+        for index, values in answer.get("ended", {}).items():
             info.setdefault("ended", {})[own[index]] = values
-        for index, error in told.get("failures", ()):
+        for index, error in answer.get("failures", ()):
             info.setdefault("failures", []).append(Failure(own[index : index + 1], error.unpack()))
-        if self.tolerant and "ended" in told:
+        if self.tolerant and "ended" in answer:
             # Many engines start a program for each episode.
             worker.tree.note()
 
@@ -283,9 +286,9 @@ class WorkerVectorEnv(RowVectorEnv):
         self._free_memory()
 
     def _indices(self, worker: Worker) -> range:
-        """The worker's simulators among those of this vector."""
+        """Return the indices of a worker's simulators among those of this vector."""
         return range(worker.numbers.start - self._first, worker.numbers.stop - self._first)
 
     def _answers(self) -> list[Any]:
-        """The answers of all workers."""
+        """Wait for the answers of all workers."""
         return [worker.receive() for worker in self._workers]

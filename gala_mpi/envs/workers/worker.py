@@ -17,7 +17,7 @@ from gala_mpi.envs.workers.channel import PackedError, Parent
 from gala_mpi.envs.wrapper_chain import Chain
 
 Maker = Callable[[range, Sequence[int]], SerialVectorEnv]
-Made = tuple[Space, Space, int, Chain]
+VectorSpaces = tuple[Space, Space, int, Chain]
 
 
 class BeforeReset(NamedTuple):
@@ -27,75 +27,72 @@ class BeforeReset(NamedTuple):
     info: Info
 
 
-def row_of(observations: Observations) -> np.dtype[Any]:
-    """What a simulator gives in one step; `final` is the last observation of an episode that has ended."""
-    shown = (observations.dtype, observations.shape)
-    names = [("shown", *shown), ("final", *shown), ("reward", "f8"), ("terminated", "?"), ("truncated", "?")]
+def row_type(observations: Observations) -> np.dtype[Any]:
+    """Return the type of what a simulator gives in a step. `final` is the last observation of an episode that has
+    ended.
+    """
+    observation = (observations.dtype, observations.shape)
+    names = [
+        ("observation", *observation),
+        ("final", *observation),
+        ("reward", "f8"),
+        ("terminated", "?"),
+        ("truncated", "?"),
+    ]
     return np.dtype(names, align=True)
 
 
-class Requests:
+class WorkerServer:
     """What a rank may ask of its worker. What simulators give goes into their rows of the memory that both share."""
 
     def __init__(self, parent: Parent) -> None:
         self._parent = parent
         # In the step under way, the rows before this one are written.
         self._first_unwritten = 0
-        self._env: SerialVectorEnv | None = None
+        self._opened = contextlib.ExitStack()
 
-    def make(self, make: Maker, numbers: range, restarts: Sequence[int], memory_fd: int) -> Made:
-        """Make the simulators of these numbers; their spaces, to see and to act, their agents and their wrappers."""
+    def make(self, make: Maker, numbers: range, restarts: Sequence[int], memory_fd: int) -> VectorSpaces:
+        """Make the worker's simulators, and return their two spaces, their number of agents and their wrappers.
+
+        Args:
+            make: Makes them, given the next two arguments.
+            numbers: Their numbers among those of the rank.
+            restarts: How often each has been rebuilt; empty if none has.
+            memory_fd: The file in memory that holds the rows.
+        """
         env = self._env = make(numbers, restarts)
+        self._opened.callback(env.close)
         self._numbers = numbers
         self._memory_fd = memory_fd
         env.before_reset = self._send_ahead
         return env.single_observation_space, env.single_action_space, env.agents, env.chain
 
-    def arrange(self, space: Space) -> None:
-        """Make rows in the key order of `space`."""
-        assert self._env is not None
-        self._env.arrange(space)
-
-    def rest(self, indices: Sequence[int]) -> None:
-        """Let these simulators rest. It is not answered: it cannot fail, and the next request finds a lost worker."""
-        assert self._env is not None
-        self._env.rest(indices)
-
-    def picture(self) -> tuple[Array, float | None]:
-        """What the first simulator renders, and its frames per second."""
-        assert self._env is not None
-        return self._env.picture()
-
-    def values_so_far(self) -> list[dict[str, float]]:
-        """The user's metrics of each simulator's current episode."""
-        assert self._env is not None
-        return self._env.values_so_far()
+    def forward(self, method: str, *arguments: object) -> Any:
+        """Call a method of the worker's vector that writes no rows."""
+        return getattr(self._env, method)(*arguments)
 
     def rebuild(self, indices: range, restarts: Sequence[int]) -> Info:
         """Close a simulator and make it anew."""
-        assert self._env is not None
         return self._sent({"failures": self._env.rebuild(indices, restarts)})
 
     def begin(self, indices: range, seeds: Sequence[int | None]) -> Info:
         """Begin an episode in these simulators."""
-        assert self._env is not None
         # The rank has made room for the rows by now.
-        row, own = row_of(self._env.observations), self._env.rows_of(self._numbers)
+        row = row_type(self._env.observations)
+        own = self._env.simulator_rows(self._numbers)
         self._rows = np.ndarray(own.stop, row, mmap.mmap(self._memory_fd, own.stop * row.itemsize))[own]
         if len(indices) == len(seeds) and seeds[0] is not None:
             seed_globals(seeds[0])
-        self._rows["shown"], info = self._env.begin(indices, seeds)
+        self._rows["observation"], info = self._env.begin(indices, seeds)
         return self._sent(info)
 
     def step(self, actions: Array) -> Info:
         """Take `actions` (n, ...), and begin a new episode where one ends."""
-        assert self._env is not None
         self._first_unwritten = 0
         return self._write(self._env.step(actions), len(self._rows))
 
     def _send_ahead(self, index: int, stepped: Stepped) -> None:
-        assert self._env is not None
-        own = self._env.rows_of(range(index, index + 1))
+        own = self._env.simulator_rows(range(index, index + 1))
         info = self._write(stepped, own.stop)
         # The reset changes this simulator's rows once more.
         self._first_unwritten = own.start
@@ -108,7 +105,7 @@ class Requests:
         observations, rewards, terminated, truncated, info = stepped
         part = slice(self._first_unwritten, stop)
         rows = self._rows[part]
-        rows["shown"] = observations[part]
+        rows["observation"] = observations[part]
         rows["reward"] = rewards[part]
         rows["terminated"] = terminated[part]
         rows["truncated"] = truncated[part]
@@ -119,7 +116,7 @@ class Requests:
 
     @staticmethod
     def _sent(info: Info) -> Info:
-        """The info for the pipe: a user's exception may not survive pickling."""
+        """Return the info for the pipe, since a user's exception may not survive pickling."""
         sent = {key: value for key, value in info.items() if key != "final_obs"}
         if "failures" in info:
             sent["failures"] = [(one.indices.start, PackedError.pack(one.error)) for one in info["failures"]]
@@ -127,5 +124,4 @@ class Requests:
 
     def close(self) -> None:
         """Close the simulators, if they were made."""
-        if self._env is not None:
-            self._env.close()
+        self._opened.close()
