@@ -41,7 +41,7 @@ class SimulatorsProtocol(Protocol):
         agents: The rows of one simulator.
         observations: What a row shows.
         actions: What a row takes.
-        chain: Facts about the wrappers.
+        chain: What is known of the wrappers.
         checks: The warnings of the first steps.
         supervisor: Calls, restarts and closes the vector environments.
         isolated: Whether each simulator has a process of its own, because they share state within one.

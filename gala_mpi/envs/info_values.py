@@ -51,7 +51,7 @@ class InfoValues:
                     self._rows.setdefault(row, {})[key] = _number(column[row])
 
     def take(self, rows: range, *, keep: bool = False) -> dict[str, float]:
-        """Return an episode's finite values, as means over its agents' `rows`. Unless told to `keep` them,
+        """Return an episode's finite values, as means over its agents' `rows`. Unless asked to `keep` them,
         forget them.
         """
         if not self._rows:

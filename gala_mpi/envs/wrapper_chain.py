@@ -26,7 +26,7 @@ FIX_THE_ORDER = "give the Dict space a fixed key order, such as by sorted()"
 
 @dataclass(frozen=True)
 class Chain:
-    """Facts of a wrapper chain. Wrappers are class names, the innermost first.
+    """What is known of a chain of wrappers. Wrappers are class names, the innermost first.
 
     `wrappers` may change observations or actions. `normalising` keep running statistics, and `suspected` look as if
     they did. `flattened` names the parts of Dict spaces that a wrapper joins into one array, in their order.

@@ -14,7 +14,7 @@ import gymnasium
 from gymnasium.envs.registration import EnvSpec
 
 from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
-from gala_mpi.envs.instance import Instance, making
+from gala_mpi.envs.instance import making
 from gala_mpi.envs.kinds.kind import CALLS_MPI, EnvInfo, Group, Kind, Traits, instance_options, training_conditions
 from gala_mpi.envs.kinds.python_names import check_name, find_spec, make_named
 from gala_mpi.envs.own_vector import OwnVectorEnv
@@ -55,7 +55,7 @@ class Gymnasium(Kind):
     def describe(self) -> EnvInfo:
         """Read what the id is registered with."""
         spec = find_spec(self.config.env)
-        limit = self._with_step_limit(instance_options(self, Instance())).get("max_episode_steps")
+        limit = self._with_step_limit(self._stated_options()).get("max_episode_steps")
         # A worker would step the single environment, and not the vector that training steps.
         own_vector = "it has a vector implementation of its own" if spec.vector_entry_point else ""
         return EnvInfo.truncated_after(
@@ -64,6 +64,10 @@ class Gymnasium(Kind):
             may_share_state=not _is_built_in(spec),
             obstacle_to_workers=CALLS_MPI if self.traits.calls_mpi else own_vector,
         )
+
+    def _stated_options(self) -> dict[str, Any]:
+        """Return the options of the first condition with their placeholders, since filling in {folder} makes one."""
+        return self.config.keywords | training_conditions(self)[0].values
 
     def derive_settings(self, stored_env: str | None) -> dict[str, Any]:
         """Turn an older id of an Atari game into the preprocessed game."""

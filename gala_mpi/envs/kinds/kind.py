@@ -1,7 +1,7 @@
 """The interface of a kind of simulator, such as Gymnasium's environments, solvers or task files.
 
 A subclass of `Kind` needs `claims` and `make`. All else has a default that suits a Gymnasium environment in the rank's
-process. Facts are data: `Traits` follow from the settings alone, and `EnvInfo` from the environment's description.
+process. The facts are data: `Traits` follow from the settings alone, and `EnvInfo` from the environment's description.
 """
 
 from __future__ import annotations
