@@ -125,7 +125,6 @@ def plain_update(
             advantages.insert(0, advantage)
     advantages = torch.cat(advantages)
     returns, valid = advantages + values[:-1].flatten(), torch.from_numpy(np.concatenate([s.valid for s in taken]))
-    advantages = (advantages - advantages[valid].mean()) / (advantages[valid].std(unbiased=False) + 1e-8)
     for rows in drawn:
         # Each valid row of the rollout has the same weight, whatever its minibatch.
         weight = valid[rows].float().mean() / valid.float().mean()
@@ -133,7 +132,7 @@ def plain_update(
         outputs, seen = policy(observations[:-1].flatten(0, 1)[rows])
         distribution = plain_distribution(policy, outputs)
         ratio = (distribution.log_prob(actions[rows]) - old[rows]).exp()
-        scaled = advantages[rows]
+        scaled = (advantages[rows] - advantages[rows].mean()) / (advantages[rows].std(unbiased=False) + 1e-8)
         policy_loss = -torch.min(scaled * ratio, scaled * ratio.clamp(0.8, 1.2)).mean()
         value_loss = (returns[rows] - seen).square().mean()
         loss = policy_loss + CONFIG.value_weight * value_loss - CONFIG.entropy_weight * distribution.entropy().mean()

@@ -108,7 +108,7 @@ def plain_update(
         if algorithm == "a2c":
             gains = gains * log_probs
         else:
-            gains = (gains - advantages[valid].mean()) / advantages[valid].std(unbiased=False)
+            gains = (gains - gains.mean()) / gains.std(unbiased=False)
             ratio = (log_probs - old[rows]).exp()
             gains = torch.min(gains * ratio, gains * ratio.clamp(1 - CONFIG.clip_range, 1 + CONFIG.clip_range))
         value_loss = (returns[rows] - values.flatten()[rows]).square().mean()

@@ -146,16 +146,6 @@ ABLATIONS = [
         seeds=10,
     ),
     Ablation(
-        "clip range scaled by ranks",
-        "A rank's distance from the consensus uses up part of a clip range of 0.2. Released presets set it.",
-        "gantry",
-        settings={"clip_range_scaling": "none"},
-        given=NO_RELAY | {"kl_penalty": 0.0, "clip_range": 0.2, "clip_range_scaling": "ranks"},
-        ranks=4,
-        budget_factor=0.15,
-        seeds=10,
-    ),
-    Ablation(
         "relayed gradients",
         "The ranks of a node learn much as one large batch would; [also measured on 32](suite.md#relayed-gradients).",
         "gantry",

@@ -18,8 +18,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.learning.algorithms.schedule import optimisers_per_batch
-
 if TYPE_CHECKING:
     import torch
 
@@ -47,19 +45,9 @@ class PPOHeuristics:
     --gamma-warmup 0."""
     longest_horizon: float = 1000.0
     """The warm-up aims at no longer a horizon than this, as that of a discount of 1 is infinite."""
-    clip_range_exponent: float = 0.2
-    """The clip range grows with this power of the ranks, because under gossip a rank's distance from the consensus uses
-    up part of it. Off: --clip-range-scaling none."""
 
 
 HEURISTICS = PPOHeuristics()
-
-
-def clip_factor(config: TrainConfig, ranks: float) -> float:
-    """Return what the clip range is multiplied by on this number of `ranks`."""
-    if config.learner.clip_range_scaling != "ranks":
-        return 1.0
-    return math.pow(optimisers_per_batch(config, ranks), HEURISTICS.clip_range_exponent)
 
 
 def discount(config: TrainConfig, batch: int, progress: float) -> float:

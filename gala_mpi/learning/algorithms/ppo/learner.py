@@ -9,8 +9,9 @@ simulator steps until the next move. The rank mixes after each optimiser step, a
 one, because the closer the ranks stay, the more they learn as one large batch would.
 
 Without gossip the window is the rollout, and the epochs follow it, so an all-reduce waits for the simulators only once.
-That holds with --no-interleave too, which also computes the advantages only once, from the values that the rollout has
-given. This saves a large network a forward pass in each epoch.
+
+--no-interleave gives classic PPO: the epochs always follow the rollout, and use the values that it has given. This
+saves a large network a forward pass in each epoch. Advantages are then standardised in each minibatch.
 """
 
 from __future__ import annotations
@@ -32,7 +33,6 @@ from gala_mpi.learning.algorithms.on_policy.algorithm import Losses, OnPolicy, e
 from gala_mpi.learning.algorithms.on_policy.returns import lambda_returns
 from gala_mpi.learning.algorithms.ppo.heuristics import (
     AdvantageScale,
-    clip_factor,
     discount,
     sequences_per_trajectory,
     standardised,
@@ -76,6 +76,11 @@ class Epoch:
     def arrays(self) -> list[Array]:
         """The columns as the kernels take them."""
         return [column.numpy() for column in self.columns]
+
+    def standardise(self, rows: torch.Tensor) -> None:
+        """Overwrite the advantages of a minibatch with ones that have a mean of 0 and a deviation of 1 within it."""
+        advantages = self.returns.take(rows) - self.values.take(rows)
+        self.advantages.view(-1)[rows] = standardised(advantages, self.window.valid.take(rows))
 
 
 class PPO(OnPolicy):
@@ -137,9 +142,8 @@ class PPO(OnPolicy):
         batch = context.ranks * context.simulators.count * settings.rollout_steps
         self._gamma = discount(context.config, batch, progress)
         self._learning_rate = self.learning_rate(progress)
-        factor = clip_factor(context.config, context.peers.share() * context.ranks)
         self._coefficients = Coefficients(
-            clip_range=factor * scheduled(settings.clip_range, settings.clip_range_final, progress),
+            clip_range=scheduled(settings.clip_range, settings.clip_range_final, progress),
             value_weight=settings.value_weight,
             entropy_weight=scheduled(settings.entropy_weight, settings.entropy_weight_final, progress),
             kl_penalty=settings.kl_penalty,
@@ -195,8 +199,6 @@ class PPO(OnPolicy):
         advantages = (returns - values[:-1]) * window.valid
         if self.settings.interleave:
             advantages = self._scale.scaled(advantages, window.valid)
-        else:
-            advantages = standardised(advantages, window.valid)
         valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
         self._epoch = Epoch(window, values[:-1], returns, advantages, valid_share)
         self._lap("loss")
@@ -224,6 +226,8 @@ class PPO(OnPolicy):
         """Write the flat gradient of a minibatch, and return the terms of its loss."""
         epoch = self._epoch
         assert epoch is not None
+        if not self.settings.interleave:
+            epoch.standardise(torch.as_tensor(rows))
         weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
         return self.collector.passes.gradient(
             self.flat.grad,
