@@ -67,7 +67,7 @@ class Collection:
     def step(self) -> None:
         """Complete a step of at least one group of simulators, and let the agent learn."""
         # The rows of groups that are still running mean nothing.
-        actions = self._agent.act(self._transcriber.shown.copy())
+        actions = self._agent.act(self._transcriber.observations.copy())
         if background := self._unattended.background:
             self._step_overlapped(actions, background)
         else:
