@@ -145,7 +145,7 @@ def wait_for(happened: Callable[[], object], what: str) -> None:
         time.sleep(LOOK_EVERY_S)
 
 
-class Site:
+class SlurmSite:
     """A user's folder on a cluster, with the job scripts in it."""
 
     def __init__(self, slurm: Slurm, folder: Path) -> None:

@@ -32,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness.host import machine
 from harness.launch import MPIS, SECOND_ENV
-from harness.slurm import ENDED, ONE_NODE, TWO_NODES, Site, Slurm, wait_for
+from harness.slurm import ENDED, ONE_NODE, TWO_NODES, Slurm, SlurmSite, wait_for
 
 from gala_mpi.diagnostics.status import status_of
 from gala_mpi.errors import UsageError
@@ -64,7 +64,7 @@ class Job:
 class Soak:
     """Jobs of a site, and what befalls them."""
 
-    def __init__(self, site: Site, steps: int, seed: int) -> None:
+    def __init__(self, site: SlurmSite, steps: int, seed: int) -> None:
         self._site, self._slurm, self._steps, self._chance = site, site.slurm, steps, random.Random(seed)
         self.jobs: list[Job] = []
         self.problems: list[str] = []
@@ -213,7 +213,7 @@ def main() -> None:
     options = parser.parse_args()
     begin = time.monotonic()
     with Slurm(Path(sys.executable).parent.parent) as slurm, tempfile.TemporaryDirectory() as folder:
-        site = Site(slurm, Path(folder))
+        site = SlurmSite(slurm, Path(folder))
         soak = Soak(site, options.total_steps, options.seed)
         try:
             soak.run(options.minutes)

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import wheels
 from conftest import ROOT, SECOND_ENV, SUPPORT, Mpi, Once, forks
-from harness.slurm import ONE_NODE, TWO_NODES, Site, Slurm, SlurmUnavailable, wait_for
+from harness.slurm import ONE_NODE, TWO_NODES, Slurm, SlurmSite, SlurmUnavailable, wait_for
 from solver_programs import compile_probe, noted
 
 from gala_mpi.diagnostics.status import status_of
@@ -73,8 +73,8 @@ def slurm() -> Iterator[Slurm]:
 
 
 @pytest.fixture
-def site(slurm: Slurm, tmp_path: Path) -> Iterator[Site]:
-    made = Site(slurm, tmp_path)
+def site(slurm: Slurm, tmp_path: Path) -> Iterator[SlurmSite]:
+    made = SlurmSite(slurm, tmp_path)
     try:
         yield made
     finally:
@@ -88,7 +88,7 @@ def forked_by(mpi: Mpi) -> dict[str, str]:
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_a_template_from_an_installed_wheel_trains_over_two_nodes(
-    site: Site, launcher: str, once: Once, monkeypatch: pytest.MonkeyPatch
+    site: SlurmSite, launcher: str, once: Once, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From an empty folder, with no edit and no variable that names the environment."""
     [wheel] = once("wheel", wheels.build).glob("*.whl")
@@ -104,7 +104,7 @@ def test_a_template_from_an_installed_wheel_trains_over_two_nodes(
     assert "2 ranks x 8 simulators" in log and status_of(site.run(job)).code == 0
 
 
-def test_open_mpi_trains_by_its_own_launcher_and_by_srun(site: Site, mpis: dict[str, Mpi]) -> None:
+def test_open_mpi_trains_by_its_own_launcher_and_by_srun(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
     """Slurm's PMIx serves one of this Slurm's two nodes only, as both are one host."""
     env = {**dict(mpis["openmpi"].environment), "GALA_MPI_ENV": str(SECOND_ENV)}
     jobs = {
@@ -116,7 +116,7 @@ def test_open_mpi_trains_by_its_own_launcher_and_by_srun(site: Site, mpis: dict[
         assert f"started by: {command}" in site.log(job) and "2 ranks x 8 simulators" in site.log(job)
 
 
-def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_cancelled(site: Site) -> None:
+def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_cancelled(site: SlurmSite) -> None:
     slurm = site.slurm
     with (site.folder / "jobs" / "env.sh").open("a") as site_settings:
         site_settings.write(CANCELLED_MEANWHILE)
@@ -140,7 +140,7 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     assert status_of(site.run(job)).code == 75 and site.log(job).count("resumes later: requeued") == 2
 
 
-def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: Site) -> None:
+def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: SlurmSite) -> None:
     with (site.folder / "jobs" / "env.sh").open("a") as site_settings:
         site_settings.write(TOLD_EARLY)
     job = site.train(*ENDLESS, nodes=ONE_NODE)
@@ -150,7 +150,7 @@ def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: Site) -> None:
     assert log.count("resumes later: requeued") == 2 and site.slurm.fact(job, "Restarts") == "2"
 
 
-def test_slurm_itself_tells_a_job_of_its_limit(site: Site) -> None:
+def test_slurm_itself_tells_a_job_of_its_limit(site: SlurmSite) -> None:
     job = site.train(*ENDLESS, nodes=ONE_NODE)
     site.says(job, "steps/s")
     # With this limit it has come to the last five minutes. Its next start has too little time.
@@ -161,7 +161,7 @@ def test_slurm_itself_tells_a_job_of_its_limit(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("launcher", "told"), [("srun", ["--signal=USR1"]), ("mpirun", ["--batch", "--signal=TERM"])])
-def test_a_job_that_a_user_tells_to_end_ends_in_order(site: Site, launcher: str, told: list[str]) -> None:
+def test_a_job_that_a_user_tells_to_end_ends_in_order(site: SlurmSite, launcher: str, told: list[str]) -> None:
     """scancel alone gives the ranks no time."""
     job = site.train(*ENDLESS, GALA_MPI_LAUNCHER=launcher, **REAL)
     site.says(job, "steps/s")
@@ -171,7 +171,9 @@ def test_a_job_that_a_user_tells_to_end_ends_in_order(site: Site, launcher: str,
 
 
 @pytest.mark.parametrize("started_by", ["srun", "mpirun", "mpirun of Open MPI"])
-def test_a_job_that_is_preempted_goes_on_later(site: Site, request: pytest.FixtureRequest, started_by: str) -> None:
+def test_a_job_that_is_preempted_goes_on_later(
+    site: SlurmSite, request: pytest.FixtureRequest, started_by: str
+) -> None:
     slurm, env = site.slurm, {"GALA_MPI_LAUNCHER": started_by.partition(" ")[0]}
     if "Open MPI" in started_by:
         env |= forked_by(request.getfixturevalue("mpis")["openmpi"])
@@ -189,7 +191,7 @@ def test_a_job_that_is_preempted_goes_on_later(site: Site, request: pytest.Fixtu
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_a_job_that_slurm_preempts_for_good_queues_itself_again(site: Site, launcher: str) -> None:
+def test_a_job_that_slurm_preempts_for_good_queues_itself_again(site: SlurmSite, launcher: str) -> None:
     """Where an mpirun has started the ranks of one node, Slurm tells them when the time of grace is over."""
     job = site.train(*ENDLESS, nodes=("--partition=cheap", *ONE_NODE), GALA_MPI_LAUNCHER=launcher)
     site.says(job, "steps/s")
@@ -200,7 +202,7 @@ def test_a_job_that_slurm_preempts_for_good_queues_itself_again(site: Site, laun
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_the_survivors_of_a_killed_rank_tell_the_jobs_code(site: Site, launcher: str) -> None:
+def test_the_survivors_of_a_killed_rank_tell_the_jobs_code(site: SlurmSite, launcher: str) -> None:
     limits = ("--neighbour-timeout-s", "6", "--time-limit-s", "25")
     job = site.train(
         *ENDLESS, *limits, nodes=("--nodes=1", "--ntasks=3", "--mem-per-cpu=1G"), GALA_MPI_LAUNCHER=launcher
@@ -211,7 +213,7 @@ def test_the_survivors_of_a_killed_rank_tell_the_jobs_code(site: Site, launcher:
     assert "lost: rank 2" in site.log(job)
 
 
-def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: Site, mpis: dict[str, Mpi]) -> None:
+def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
     """As Slurm has it with PMIx."""
     env = forked_by(mpis["openmpi"])
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=ONE_NODE, GALA_MPI_LAUNCHER="srun", **env)
@@ -222,7 +224,7 @@ def test_where_all_ranks_end_with_one_the_job_begins_them_again(site: Site, mpis
     assert site.slurm.fact(job, "Restarts") == "0"
 
 
-def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(site: Site) -> None:
+def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(site: SlurmSite) -> None:
     program = site.folder / "bin" / "gala-mpi"
     program.parent.mkdir()
     program.write_text(KILLED_EARLY)
@@ -235,7 +237,7 @@ def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(si
     assert site.log(job).count("error: MPI has not started within 5 s") == 3
 
 
-def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site: Site) -> None:
+def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site: SlurmSite) -> None:
     slurm = site.slurm
     job = site.train(*ENDLESS, nodes=("--nodelist=n2", *ONE_NODE), **REAL)
     site.says(job, "steps/s")
@@ -256,7 +258,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
     assert not set(site.ranks(job)) & set(ranks) and status_of(site.run(job)).segment == 1
 
 
-def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: Site, mpis: dict[str, Mpi]) -> None:
+def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
     """Open MPI tells the other ranks to end. Slurm finds the dead node later."""
     slurm, env = site.slurm, forked_by(mpis["openmpi"])
     job = site.train(*ENDLESS, **env)
@@ -283,7 +285,7 @@ def test_a_job_goes_on_where_a_dead_node_is_back_before_slurm_has_missed_it(site
     assert slurm.fact(job, "Restarts") == "0"
 
 
-def test_a_job_whose_node_dies_goes_on_on_another(site: Site) -> None:
+def test_a_job_whose_node_dies_goes_on_on_another(site: SlurmSite) -> None:
     slurm = site.slurm
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=("--nodelist=n2", *ONE_NODE), **REAL)
     site.says(job, "steps/s", 2)
@@ -298,7 +300,7 @@ def test_a_job_whose_node_dies_goes_on_on_another(site: Site) -> None:
         slurm.script("start-node", "n2")
 
 
-def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to_go_on(site: Site) -> None:
+def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to_go_on(site: SlurmSite) -> None:
     slurm = site.slurm
     job = site.train(*ENDLESS, nodes=("--no-requeue", *TWO_NODES))
     site.says(job, "steps/s")
@@ -323,7 +325,7 @@ def test_where_a_job_may_not_queue_itself_again_it_submits_itself_or_says_how_to
 @pytest.mark.parametrize(
     "options", ["--mem=1536 --gres=gpu:1", "--mem=0 --gpus-per-task=1", "--mem-per-gpu=2G --gpus=1"]
 )
-def test_a_chain_of_jobs_keeps_the_requests_of_the_command_line(site: Site, options: str) -> None:
+def test_a_chain_of_jobs_keeps_the_requests_of_the_command_line(site: SlurmSite, options: str) -> None:
     """The jobs do nothing but submit their successors."""
     header = "#!/bin/bash\n#SBATCH --output=/dev/null\nsource jobs/job.sh\n"
     steps = "find_the_ranks; ask; echo $about_job >> shown; (($(wc -l < shown) < 3)) && resubmit\n"
@@ -336,7 +338,7 @@ def test_a_chain_of_jobs_keeps_the_requests_of_the_command_line(site: Site, opti
     assert len(first) >= 2 and later == [first, first]
 
 
-def test_agents_that_share_a_gpu_begin_once_mps_is_there(site: Site) -> None:
+def test_agents_that_share_a_gpu_begin_once_mps_is_there(site: SlurmSite) -> None:
     """By a stand-in for NVIDIA's daemon; the ranks find that there is no GPU."""
     (site.folder / "bin").mkdir()
     shutil.copy(MPS, site.folder / "bin")
@@ -350,7 +352,7 @@ def test_agents_that_share_a_gpu_begin_once_mps_is_there(site: Site) -> None:
     wait_for(lambda: not Path("/proc", (site.folder / "bin" / "mps-daemon").read_text().strip()).exists(), "its end")
 
 
-def test_an_array_has_a_seed_a_folder_and_a_log_for_each_member(site: Site) -> None:
+def test_an_array_has_a_seed_a_folder_and_a_log_for_each_member(site: SlurmSite) -> None:
     slurm = site.slurm
     job = site.submit(*ONE_NODE, "--array=1-2", "jobs/array.sbatch", *QUICK)
     folder = site.folder / "runs" / f"array-{job}"
@@ -370,7 +372,7 @@ def test_an_array_has_a_seed_a_folder_and_a_log_for_each_member(site: Site) -> N
     assert slurm.exit_code(refused) == 2 and "use jobs/array.sbatch" in site.log(refused)
 
 
-def test_a_member_of_an_array_that_is_told_goes_on_alone(site: Site) -> None:
+def test_a_member_of_an_array_that_is_told_goes_on_alone(site: SlurmSite) -> None:
     """The last member has the number of the whole array."""
     slurm = site.slurm
     job = site.submit(*ONE_NODE, "--array=1-2", "jobs/array.sbatch", *ENDLESS)
@@ -388,7 +390,7 @@ def test_a_member_of_an_array_that_is_told_goes_on_alone(site: Site) -> None:
     slurm.run("scancel", str(job))
 
 
-def test_a_comparison_that_is_told_goes_on_where_it_was(site: Site) -> None:
+def test_a_comparison_that_is_told_goes_on_where_it_was(site: SlurmSite) -> None:
     slurm = site.slurm
     budget = ("--preset", "cartpole", "--total-steps", "2_000", "--simulators", "1", "--wrapper", "slow:held")
     (site.folder / "hold").touch()
@@ -405,14 +407,14 @@ def test_a_comparison_that_is_told_goes_on_where_it_was(site: Site) -> None:
     assert (folder / "learning-curve.png").stat().st_size
 
 
-def test_the_doctor_ends(site: Site) -> None:
+def test_the_doctor_ends(site: SlurmSite) -> None:
     doctor = site.submit(*ONE_NODE, "jobs/doctor.sbatch", "--out", ".")
     # More ranks than cores, here, is one that fails.
     assert site.ends(doctor) in (0, 1)
     assert "gala-mpi doctor: 2 rank(s)" in site.log(doctor)
 
 
-def test_what_cannot_be_is_told_in_a_line_with_exit_code_2(site: Site) -> None:
+def test_what_cannot_be_is_told_in_a_line_with_exit_code_2(site: SlurmSite) -> None:
     wrong = {
         "time limit: 00:05:00 is too short; request at least 10 minutes": site.train(
             *QUICK, nodes=("--time=5", *ONE_NODE[:3])
@@ -455,7 +457,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield folder
 
 
-def test_a_job_goes_on_though_its_folder_is_read_only(site: Site, tmp_path: Path) -> None:
+def test_a_job_goes_on_though_its_folder_is_read_only(site: SlurmSite, tmp_path: Path) -> None:
     """It cannot note how often it was begun: its ranks would meet what those before them have left in /dev/shm."""
     with mounted(tmp_path / "read-only", f"--bind {tmp_path}", "-o remount,bind,ro") as folder:
         site.folder = folder
@@ -477,7 +479,7 @@ def fill(path: Path) -> None:
             file.write(bytes(4096))
 
 
-def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: Site, small_disk: Path) -> None:
+def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: SlurmSite, small_disk: Path) -> None:
     """What it could not write it would lose again: it is not queued again by itself."""
     out = {"GALA_MPI_OUT": str(small_disk / "run")}
     job = site.train(*ENDLESS, "--checkpoint-every-s", "1", nodes=ONE_NODE, **out)
@@ -497,7 +499,7 @@ def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: Site, small_d
     assert site.ends(again) == 75
 
 
-def test_a_full_disk_of_the_log_costs_words_alone(site: Site, small_disk: Path) -> None:
+def test_a_full_disk_of_the_log_costs_words_alone(site: SlurmSite, small_disk: Path) -> None:
     """Neither the script nor MPICH's mpirun ends for it, and the job goes on after its limit."""
     log = small_disk / "%j.log"
     job = site.train(*ENDLESS, nodes=(f"--output={log}", *ONE_NODE), GALA_MPI_LAUNCHER="mpirun")
@@ -512,14 +514,14 @@ def test_a_full_disk_of_the_log_costs_words_alone(site: Site, small_disk: Path) 
     wait_for(lambda: "steps/s" in log.read_text(), "words again")
 
 
-def test_a_disk_that_is_full_from_the_first_is_told_in_a_line(site: Site, small_disk: Path) -> None:
+def test_a_disk_that_is_full_from_the_first_is_told_in_a_line(site: SlurmSite, small_disk: Path) -> None:
     fill(small_disk / "others")
     job = site.train(*QUICK, nodes=ONE_NODE, GALA_MPI_OUT=str(small_disk / "run"))
     assert site.ends(job) == 2
     assert site.log(job).count("gala-mpi: error: --out:") == 1 and "/scratch/run" in site.log(job)
 
 
-def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Site, once: Once) -> None:
+def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: SlurmSite, once: Once) -> None:
     [wheel] = once("wheel", wheels.build).glob("*.whl")
     program = once("installed", lambda folder: wheels.install(wheel, folder)) / "bin" / "gala-mpi"
     library = Path(site.slurm.run(str(program), "--solver-dir").strip())
@@ -533,7 +535,7 @@ def test_a_solver_built_from_the_installed_library_trains_by_multi_prog(site: Si
     assert len((site.folder / "run" / "simulators" / "00000" / "closed").read_text().split()) == 2
 
 
-def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
+def with_solver(site: SlurmSite, mpi: Mpi, *options: str, **env: str) -> int:
     """Two learners and three instances of two ranks of the probe, whose path has a space, on two nodes."""
     (folder := site.folder / "my solver").mkdir(exist_ok=True)
     sizes = ("--nodes=2", "--ntasks-per-node=4", "--mem-per-cpu=500M", "--time=20", "--job-name=gala-mpi")
@@ -546,7 +548,7 @@ def with_solver(site: Site, mpi: Mpi, *options: str, **env: str) -> int:
 
 @pytest.mark.parametrize(("library", "launcher"), [("mpich", "srun"), ("mpich", "mpirun"), ("openmpi", "mpirun")])
 def test_a_job_with_an_mpi_solver_evaluates_and_goes_on_after_its_limit(
-    site: Site, mpis: dict[str, Mpi], library: str, launcher: str
+    site: SlurmSite, mpis: dict[str, Mpi], library: str, launcher: str
 ) -> None:
     job = with_solver(site, mpis[library], GALA_MPI_LAUNCHER=launcher)
     site.says(job, "steps/s")
@@ -558,7 +560,7 @@ def test_a_job_with_an_mpi_solver_evaluates_and_goes_on_after_its_limit(
     assert re.search(r"resumes from [1-9]", site.log(job)), site.log(job)
 
 
-def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: Site, mpich: Mpi) -> None:
+def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: SlurmSite, mpich: Mpi) -> None:
     job = with_solver(site, mpich, "--checkpoint-every-s=1")
     site.says(job, "steps/s")
     wait_for(lambda: len({path.parent for path in site.run(job).rglob("*.safetensors")}) >= 2, "checkpoints")
@@ -567,7 +569,7 @@ def test_a_job_whose_mpi_solver_is_killed_starts_all_ranks_again(site: Site, mpi
     assert "restart 1" not in site.log(job)
 
 
-def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: Site, mpich: Mpi) -> None:
+def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: SlurmSite, mpich: Mpi) -> None:
     """When a solver's rank dies, srun first sends SIGTERM to all. Learners that do not wait for that rank obey it."""
     job = with_solver(site, mpich)
     site.says(job, "steps/s")
@@ -580,7 +582,7 @@ def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: 
     assert (found.segment, found.signal) == (1, signal.SIGUSR1), site.log(job)
 
 
-def test_a_job_with_an_mpi_solver_ends_with_the_code_of_its_run(site: Site, mpich: Mpi) -> None:
+def test_a_job_with_an_mpi_solver_ends_with_the_code_of_its_run(site: SlurmSite, mpich: Mpi) -> None:
     assert site.ends(job := with_solver(site, mpich, "--total-steps=64")) == 0, site.log(job)
     assert site.ends(job := with_solver(site, mpich, GALA_MPI_LEARNERS="5")) == 2
     assert "GALA_MPI_LEARNERS" in site.log(job)

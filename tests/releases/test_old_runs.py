@@ -128,9 +128,7 @@ def test_readers_see_all_of_it_and_change_nothing(run, one_mpi, tmp_path):
 def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code, first):
     edit(first, "total_steps = 4000", "total_steps = 9000")
     last = max((newest(first, rank) for rank in range(2)), key=lambda one: one.facts.time_s)
-    last.facts.config["run"]["time_limit_s"] = (
-        last.facts.time_s - read_run(first).segments[1].resumed.time_s + more_s
-    )
+    last.facts.config["run"]["time_limit_s"] = last.facts.time_s - read_run(first).segments[1].resumed.time_s + more_s
     last.path.write_bytes(checkpoint.encode(last.tensors, last.facts))
     assert status_of(first).code == code
     assert (Observer(first).look(10).state == "time limit reached") == (code == 0)
