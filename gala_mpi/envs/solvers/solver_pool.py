@@ -237,7 +237,7 @@ class SolverRanks:
         arrival: tuple[int, bytearray] | None = None
 
         def arrived() -> bool:
-            nonlocal found
+            nonlocal arrival
             arrival = self._pool.poll(self.tag)
             return arrival is not None
 
