@@ -13,7 +13,7 @@ from gala_mpi.plants.wiring import Task
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.action_changes import UNLIMITED, changes_in_words, same_changes
 
-log = logging.getLogger(__name__)
+rates_log = logging.getLogger(__name__)
 
 
 def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
@@ -27,7 +27,7 @@ def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
         check_limited(task, changes, initial)
     if config.initial_action not in ((), initial):
         values = " ".join(f"{value:g}" for value in initial)
-        log.warning("the initial action is %s, as in %s; set it in its [parameters]", values, file.path)
+        rates_log.warning("the initial action is %s, as in %s; set it in its [parameters]", values, file.path)
     return {"max_action_change": changes, "initial_action": initial}
 
 
