@@ -174,8 +174,6 @@ class PPOSettings(OnPolicySettings):
     """PPO: parts of a rollout. Each part gives one optimiser step."""
     clip_range: float = 0.2
     """PPO: how far an update may change the probability of an action, as a share of its probability in the rollout."""
-    clip_range_scaling: Literal["none", "ranks"] = "none"
-    """PPO: ranks multiplies the clip range under gossip by the fifth root of the number of ranks, up to 64."""
     clip_range_final: float | None = None
     """PPO: clip range at the end of training. It changes linearly to this value. None: it stays the same."""
     kl_penalty: float = 0.0

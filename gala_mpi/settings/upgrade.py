@@ -71,7 +71,6 @@ ADDED_IN_FORMAT_2: dict[str, dict[str, Any]] = {
         "batch_steps": None,
         "interleave": False,
         "from_spaces": [],
-        "clip_range_scaling": "none",
     },
 }
 ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
@@ -126,7 +125,7 @@ REPLACED = {
     ("learner", "learning_rate_scaling"): ("sqrt-all", "sqrt"),
 }
 # Settings that stored runs may have, and that no longer exist.
-REMOVED: tuple[str, ...] = ()
+REMOVED = ("clip_range_scaling",)
 
 
 def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:

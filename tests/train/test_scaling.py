@@ -16,7 +16,6 @@ from several import train_all
 from gala_mpi import evaluate
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.ppo.heuristics import clip_factor
 from gala_mpi.learning.algorithms.schedule import learning_rate
 from gala_mpi.learning.policies.networks import drawn_by, make_policy
 from gala_mpi.runs.resume import check_changes
@@ -47,8 +46,8 @@ RATE = load_preset("ppo").learner.learning_rate
         ("--simulators 500", 1, (500, 32, RATE, 0.6)),
         ("--total-simulators 12 --simulator-groups 3 --no-interleave --minibatches 64", 1, (12, 171, RATE, 0.6)),
         ("--total-steps 25600", 1, (16, 40, RATE, 0.6)),
-        ("--preset lunarlander", 32, (1, 64, 0.002 * math.sqrt(32), 0.4)),
-        ("--preset lunarlander", 1024, (1, 32, 0.002 * 8, 0.4595)),
+        ("--preset lunarlander", 32, (1, 64, 0.002 * math.sqrt(32), 0.2)),
+        ("--preset lunarlander", 1024, (1, 32, 0.002 * 8, 0.2)),
         ("--preset lunarlander --exchange allreduce", 32, (1, 64, 0.002, 0.2)),
         ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
         ("--env ALE/Pong-v5", 8, (8, 5, 0.00396, 0.2)),
@@ -63,7 +62,7 @@ RATE = load_preset("ppo").learner.learning_rate
 )
 def test_what_a_rank_derives(args, ranks, expected):
     config = configured(args, ranks)
-    rates = learning_rate(config, ranks), config.learner.clip_range * clip_factor(config, ranks)
+    rates = learning_rate(config, ranks), config.learner.clip_range
     assert (config.environment.simulators, config.learner.rollout_steps, *rates) == pytest.approx(expected, rel=1e-3)
 
 
