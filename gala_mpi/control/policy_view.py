@@ -214,7 +214,9 @@ class PolicyView(Layer):
             values[:] = state[name]
         if self.transcriber:
             inputs = self._runner.inputs
-            self.transcriber.shown[:] = inputs.reshape(len(inputs), -1)[:, : self.transcriber.shown.shape[1]]
+            self.transcriber.observations[:] = inputs.reshape(len(inputs), -1)[
+                :, : self.transcriber.observations.shape[1]
+            ]
 
     def _own_state(self) -> dict[str, Array]:
         """Return views by their names in a checkpoint. The history's next state follows from the windows."""

@@ -168,7 +168,7 @@ class Round:
         A simulator without an episode pauses, so that no step and no reset is computed in vain.
         """
         self._pauses = True
-        self.simulators.rest(self._finished)
+        self.simulators.pause(self._finished)
         with self._around_call(0):
             observations = self.simulators.reset(seed)
         self.join(observations, noise_seed)
@@ -204,8 +204,8 @@ class Round:
         self._controller.forget(step.over)
 
         self._digest(step.rewards)
-        if self._actuators and step.taken is not None:
-            self._actuators.note(step.taken, step.valid, step.over)
+        if self._actuators and step.applied_actions is not None:
+            self._actuators.note(step.applied_actions, step.valid, step.over)
         if self._trajectory and not self._finished[0]:
             self._trajectory.note(observations, acting, step)
         self._finish_episodes(step)
@@ -230,7 +230,7 @@ class Round:
             if episode.length >= self._max_steps:
                 self._finish(episode, cut=True)
         if self._pauses and (step.episodes or may_be_cut):
-            self.simulators.rest(self._finished)
+            self.simulators.pause(self._finished)
 
     def _finish(self, episode: Episode, *, cut: bool) -> None:
         index = episode.env_index

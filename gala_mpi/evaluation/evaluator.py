@@ -335,8 +335,8 @@ class _Opening:
     def observe(self, _round: Round, step: Step | None) -> None:
         if step is None or len(self.actions) >= self._most_steps:
             return
-        assert step.taken is not None
-        self.actions.append(step.taken.copy())
+        assert step.applied_actions is not None
+        self.actions.append(step.applied_actions.copy())
         self.results.append(step.rewards[step.valid])
         if len(self.actions) <= OPENING_STEPS:
             self.results.append(step.observations[step.valid & ~step.over])

@@ -139,9 +139,10 @@ class Trajectory:
 
     def note(self, observations: Array, acting: Array, step: Step) -> None:
         """Add the `step` that followed `observations` (N, ...), in which the rows `acting` (N,) took part."""
-        assert step.taken is not None
+        assert step.applied_actions is not None
         observed, actions, rewards = (
-            values[: self.agents].reshape(self.agents, -1) for values in (observations, step.taken, step.rewards)
+            values[: self.agents].reshape(self.agents, -1)
+            for values in (observations, step.applied_actions, step.rewards)
         )
         rows = np.concatenate([observed[:, self.columns], actions, rewards], 1, dtype=np.float64)
         rows[~acting[: self.agents]] = np.nan

@@ -147,8 +147,8 @@ class Meter:
                 return
 
     def _measured(self, step: Step, outcome: TrialEpisode) -> Moment:
-        assert step.taken is not None
-        actions = step.taken.copy()
+        assert step.applied_actions is not None
+        actions = step.applied_actions.copy()
         rewards = np.where(step.valid, step.raw_rewards, 0).astype(float)
         self.applied.add(actions.reshape(len(actions), -1)[step.valid])
         self.rewarded.add(rewards[step.valid, None])
