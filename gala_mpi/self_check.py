@@ -41,7 +41,7 @@ def wrong_kernels(*, learning: bool = True) -> list[str]:
 
 
 def describe(wrong: list[str]) -> str:
-    """Name the compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
+    """Return name the compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
     outcome = f"give wrong results for {', '.join(wrong)}" if wrong else "pass the numeric self-check"
     return f"the C kernels ({_native.COMPILER}, {_native.INSTRUCTION_SET}) {outcome}"
 
@@ -57,7 +57,9 @@ def _close(result: npt.ArrayLike, expected: npt.ArrayLike, tolerance: float = 1e
 def _dense() -> bool:
     from gala_mpi import _learning
 
-    data, inputs, result = _values(4, 5), 3 * _values(COUNT, 1), np.empty(COUNT, np.float32)
+    data = _values(4, 5)
+    inputs = 3 * _values(COUNT, 1)
+    result = np.empty(COUNT, np.float32)
     layers = np.array([[[0, 5, 1, 5], [10, 15, 5, 1]]] * 2, np.int64)
     _learning.dense_values((data.ravel(), layers, False, np.ones(1, np.int64), 0), inputs, result)
     return _close(result, (np.tanh(inputs * data[0] + data[1]) * data[2]).sum(1) + data[3, 0])
@@ -66,7 +68,10 @@ def _dense() -> bool:
 def _sparse() -> bool:
     from gala_mpi import _learning
 
-    x, weight, bias, result = _values(3, 5).clip(0), _values(5, 96), _values(1, 96)[0], _values(3, 96)
+    x = _values(3, 5).clip(0)
+    weight = _values(5, 96)
+    bias = _values(1, 96)[0]
+    result = _values(3, 96)
     _learning.linear_forward(x, weight, bias, result)
     return _close(result, ((x[:, :, None] * weight).sum(1) + bias).clip(0))
 
@@ -74,7 +79,8 @@ def _sparse() -> bool:
 def _adam() -> bool:
     from gala_mpi import _learning
 
-    (data, grad, mean), square = _values(3, COUNT), np.ones(COUNT, np.float32)
+    data, grad, mean = _values(3, COUNT)
+    square = np.ones(COUNT, np.float32)
     expected = data - (0.9 * mean + 0.1 * grad) / (np.sqrt(0.5 + 0.5 * grad**2) + 0.01)
     _learning.adam(data, grad, mean, square, 1.0, 1.0, 0.9, 0.5, 0.01)
     return _close(data, expected)
@@ -82,7 +88,8 @@ def _adam() -> bool:
 
 def _mixing() -> bool:
     for wire, tolerance in (("float32", 1e-6), ("bfloat16", 2**-10), ("float16", 2**-13)):
-        (state, other), message = _values(2, COUNT), np.empty(COUNT * _native.WIRE_ITEMSIZE[wire], np.uint8)
+        state, other = _values(2, COUNT)
+        message = np.empty(COUNT * _native.WIRE_ITEMSIZE[wire], np.uint8)
         expected = 0.75 * state + 0.25 * other
         _native.pack([other], message, wire)
         _native.mix(state, 0.75, [message], [0.25], wire)

@@ -87,7 +87,7 @@ def timed(
 
 def by_gossip(flat: FlatParameters, device: Device, rounds: int, *, stays: bool) -> dict[str, object]:
     """Of gossip over a ring, whose messages stay on devices or not."""
-    connections.device_of = lambda _: device
+    connections.exchange_device = lambda _: device
     with gala_mpi.Gossip(flat, COMM, "ring", delivery="device" if stays else "auto") as exchange:
         # What the last step has posted is there before this one, as it is after a rollout.
         found = timed(flat, device, exchange.step, rounds, exchange._traffic.begin)

@@ -374,7 +374,7 @@ def cluster_of(
         # The two ranks that were measured had one peer each.
         courier_share=max(statistics.mean(peers) - 1, 0) * cost.peer_s / PROGRESS_THREAD_REST_S, checkpoints=points,
     )  # fmt: skip
-    degree = len(standbys.neighbours_of(0))
+    degree = len(standbys.neighbour_standbys(0))
     board_bytes = (ranks * ROW_BYTES) / round_s(ranks, degree, cluster.timeout_s) if degree else 0.0
     return cluster, {"peers": statistics.mean(peers), "most_peers": max(peers), "board_bytes_per_s": board_bytes}
 

@@ -157,7 +157,9 @@ class Board:
         self._per_node = cluster.per_node
         self.written = np.zeros(size)
         self.known = {leader: np.zeros(size) for leader in dict.fromkeys(leaders)}
-        self._neighbours = {leader: [there[0] for there in standbys.neighbours_of(leader)] for leader in self.known}
+        self._neighbours = {
+            leader: [there[0] for there in standbys.neighbour_standbys(leader)] for leader in self.known
+        }
         self._next, self._sent_at_s = dict.fromkeys(self.known, 0), dict.fromkeys(self.known, 0.0)
         degree = max(len(theirs) for theirs in self._neighbours.values())
         self._round_s = round_s(size, degree, cluster.timeout_s)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
 from gala_mpi.gossip.cuda import put_probe
 from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.given import device_of
+from gala_mpi.gossip.given import exchange_device
 from gala_mpi.gossip.membership.neighbours import InNeighbours
 from gala_mpi.gossip.membership.survivors import Survivors
 from gala_mpi.gossip.membership.table import MembershipTable
@@ -35,24 +35,32 @@ THROUGH_HOST = "messages to other nodes go through host memory: %s"
 log = logging.getLogger(__name__)
 
 
-class Part(Protocol):
+class Resource(Protocol):
     """What is made and freed by all ranks."""
 
     def free(self) -> None:
-        """Collective."""
+        """Free it. Collective."""
 
 
-AnyPart = TypeVar("AnyPart", bound=Part)
+AnyPart = TypeVar("AnyPart", bound=Resource)
 
 
 class Connections:
-    """Those of one `Gossip` on `comm`, which is freed with them. Making and freeing them is collective.
+    """The progress thread, mailboxes, membership table and survivors' ring of one `Gossip`.
 
-    topology: one, or the name of one that is yet to be laid over the nodes. delivery: as `Gossip` takes it.
-    membership: its argument `roster`.
-    nbytes: size of a message. while_waiting: called again and again in a collective wait.
+    Making and freeing them is collective.
 
-    Raises NoRoomError, on all ranks, if the shared memory of some node has no room for the mailboxes.
+    Args:
+        comm: The ranks. It is freed with the rest.
+        topology: A graph, or the name of one that is yet to be laid over the nodes.
+        delivery: The name of a way, or a progress thread that the caller owns.
+        membership: A table that the caller polls, or None to make one.
+        nbytes: The size of a message.
+        timeout_s: The silence after which a rank is lost.
+        while_waiting: Called again and again in a collective wait.
+
+    Raises:
+        NoRoomError: On all ranks, if the shared memory of some node has no room for the mailboxes.
     """
 
     def __init__(
@@ -60,13 +68,16 @@ class Connections:
         comm: Intracomm,
         topology: str | Topology,
         delivery: str | ProgressThread,
+        *,
         membership: MembershipTable | None,
         nbytes: int,
         timeout_s: float,
         while_waiting: Callable[[], None],
     ) -> None:
-        self._comm, self._nbytes, self._timeout_s = comm, nbytes, timeout_s
-        self._parts: list[Part] = []
+        self._comm = comm
+        self._nbytes = nbytes
+        self._timeout_s = timeout_s
+        self._parts: list[Resource] = []
         self._ways: dict[int, str] = {}
         self._polled_at_s = -math.inf
         # Its own progress thread is the first to end: it works on the windows.
@@ -96,7 +107,14 @@ class Connections:
         return part
 
     def traffic(self, flat: Flat, wire: int, heard: InNeighbours, moments: Moments) -> Traffic:
-        """What moves the parameters: from device to device, where they live on one. Collective."""
+        """Make what moves the parameters: from device to device, where they live on one. Collective.
+
+        Args:
+            flat: The parameters.
+            wire: The index in `WIRES` of their type in messages.
+            heard: The in-neighbours.
+            moments: The statistics that go with the parameters.
+        """
         if not self.progress_thread.on_devices:
             return Traffic(flat, wire, heard, moments)
         # Not at the top: they need torch.
@@ -104,7 +122,7 @@ class Connections:
         from gala_mpi.gossip.cuda.device_slots import DeviceSlots
         from gala_mpi.gossip.cuda.device_traffic import DeviceTraffic
 
-        device = device_of(flat)
+        device = exchange_device(flat)
         slots = self._with(DeviceSlots(self._comm, self.progress_thread, self.mailboxes, self._nbytes, device))
         self._log_refusals(slots.refusals)
         doubt = put_probe.doubt(self._comm) if self.progress_thread.needed else put_probe.NOT_TRIED
@@ -118,16 +136,16 @@ class Connections:
             log.warning(THROUGH_HOST, error)
             puts = DevicePuts(device, (), self._nbytes)
         self._ways = dict.fromkeys(slots.targets, "device") | {outbox.target: "device-put" for outbox in puts.outboxes}
-        return DeviceTraffic(cast("FlatParameters", flat), wire, heard, device, slots, puts, moments)
+        return DeviceTraffic(cast("FlatParameters", flat), wire, heard, moments, device=device, slots=slots, puts=puts)
 
     def _log_refusals(self, refusals: Mapping[int, str]) -> None:
         """Say once why messages of some ranks do not stay on devices. Collective."""
-        found = self._comm.gather(set(refusals.values())) or []
-        for reason in sorted({reason for reasons in found for reason in reasons}):
+        by_rank = self._comm.gather(set(refusals.values())) or []
+        for reason in sorted({reason for reasons in by_rank for reason in reasons}):
             log.warning("some messages inside a node go through host memory, not from device to device: %s", reason)
 
     def way_to(self, target: int) -> str:
-        """How messages go there: see `Gossip.ways`."""
+        """Return how messages go there: see `Gossip.ways`."""
         return self._ways.get(target) or self.progress_thread.way_to(target)
 
     def poll(self, rest_s: float) -> None:

@@ -22,13 +22,20 @@ if TYPE_CHECKING:
 
 
 class DivergedError(RuntimeError):
-    """This rank's parameters are not finite, and it is not to go on with those of another, or cannot."""
+    """This rank's parameters are not finite, and it may not or cannot adopt another rank's."""
 
 
 def mean_of_all(
     values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
 ) -> npt.NDArray[np.float32]:
-    """The mean of the ranks' vectors (n,), summed in float32, the same on all ranks."""
+    """Return the mean of the ranks' vectors, summed in float32. It is the same on all ranks. Collective.
+
+    Args:
+        values: This rank's vector (n,).
+        ranks: The ranks that take part.
+        timeout_s: How long to wait for them.
+        weight: What this rank counts for.
+    """
     counts = weight if _native.all_finite(values) else 0.0
     # A copy, as the library may read it for longer than this rank waits. The last element is what this rank counts for.
     mine = np.zeros(len(values) + 1, np.float32)
@@ -46,7 +53,14 @@ def mean_of_all(
 def merged_of_all(
     moments: Moments, values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float
 ) -> Moments:
-    """The ranks' statistics (3, n), merged by equal weights; `values` (n,) are the parameters that they go with."""
+    """Return the ranks' statistics, merged by equal weights. Collective.
+
+    Args:
+        moments: This rank's statistics (3, n).
+        values: The parameters that they go with.
+        ranks: The ranks that take part.
+        timeout_s: How long to wait for them.
+    """
     if not moments.size:
         return moments
     counts = np.array([float(_native.all_finite(values))])
@@ -56,7 +70,14 @@ def merged_of_all(
 def distance_to_mean(
     values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
 ) -> float:
-    """The root mean square, over the ranks, of the L2 distance of their vectors (n,) to the mean of all."""
+    """Return the root mean square, over the ranks, of their vectors' L2 distances to the mean. Collective.
+
+    Args:
+        values: This rank's vector (n,).
+        ranks: The ranks that take part.
+        timeout_s: How long to wait for them.
+        weight: What this rank counts for.
+    """
     counts = weight if _native.all_finite(values) else 0.0
     mean = mean_of_all(values, ranks, timeout_s, weight)
     apart = values.astype(float) - mean if counts else np.zeros(0)
@@ -67,10 +88,19 @@ def distance_to_mean(
 def mean_buffers(
     module: object, values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
 ) -> list[tuple[object, npt.NDArray[np.float64]]]:
-    """The means of the module's floating-point buffers, taken in float64, for `store_buffers`. Changes nothing.
+    """Return the means of a module's floating-point buffers, taken in float64, for `store_buffers`. Collective.
 
-    `values` are the rank's parameters (n,). Of an element those are left out that are not finite; where all are, this
-    rank's own stays. Raises DisagreementError, on all ranks, if some rank has other buffers than rank 0.
+    Elements that are not finite are left out. Where none is finite, this rank's own stays.
+
+    Args:
+        module: The model, which is not changed.
+        values: This rank's parameters (n,).
+        ranks: The ranks that take part.
+        timeout_s: How long to wait for them.
+        weight: What this rank counts for.
+
+    Raises:
+        DisagreementError: On all ranks, if some rank has other buffers than rank 0.
     """
     if not hasattr(module, "named_buffers"):
         raise ValueError("buffers=True requires an nn.Module")
@@ -94,6 +124,6 @@ def mean_buffers(
 
 
 def store_buffers(means: list[tuple[object, npt.NDArray[np.float64]]]) -> None:
-    """Give buffers what `mean_buffers` found. Local."""
+    """Copy the results of `mean_buffers` into the buffers."""
     for buffer, part in means:
         buffer.detach().copy_(buffer.new_tensor(part.reshape(buffer.shape)))  # type: ignore[attr-defined]

@@ -45,15 +45,16 @@ class NoExchange:
         self.in_neighbours: list[InNeighbour] = []
         self.heard: Sequence[InNeighbour] = ()
         self.ways: dict[int, str] = {}
-        self._flat, self._update = flat, 0
+        self._flat = flat
+        self._update = 0
         share_parameters(flat, comm)
 
     def average_gradient(self, grad: torch.Tensor, enough: bool = False) -> bool:
-        """Gradients stay as they are, and each rank knows for itself."""
+        """Leave the gradient as it is, and return `enough`: each rank ends its rollout by itself."""
         return enough
 
     def step(self, agent_steps: int) -> bool:
-        """Parameters stay as they are. Raises DivergedError if they are not finite: no neighbour could help."""
+        """Leave the parameters as they are. Raises DivergedError if they are not finite: no neighbour could help."""
         self._update += 1
         data = self._flat.data
         if not (_native.all_finite(data.numpy()) if data.device.type == "cpu" else bool(data.isfinite().all())):
@@ -62,10 +63,10 @@ class NoExchange:
         return False
 
     def publish(self) -> None:
-        """Nothing is left."""
+        """Send what the last step has left to a device. Without gossip there is nothing."""
 
     def agree(self, stop: bool) -> bool:
-        """Each rank decides for itself."""
+        """Return whether this rank ends now, given whether it wants to. Each decides for itself."""
         return stop
 
     def go_on_from(self, update: int, heard: Mapping[int, int]) -> None:
@@ -73,17 +74,17 @@ class NoExchange:
         self._update = update
 
     def give_up(self) -> None:
-        """The others do not wait for this rank."""
+        """Let the others end too, as this rank takes no further step. Independent agents wait for nobody."""
 
     def finish(self) -> None:
-        """Nobody listens."""
+        """Mark the end of this rank's updates, which concerns nobody else."""
 
     def arrived(self) -> bool:
-        """Nothing was sent."""
+        """Return whether all that this rank has sent has arrived."""
         return True
 
     def free(self) -> None:
-        """Nothing is held."""
+        """Release what the exchange holds. Without gossip there is nothing."""
 
 
 class AllReduce(NoExchange):
@@ -106,7 +107,9 @@ class AllReduce(NoExchange):
         moments: Moments = NONE,
     ) -> None:
         super().__init__(flat, comm)
-        self._comm, self._timeout_s, self._moments = comm, timeout_s, moments
+        self._comm = comm
+        self._timeout_s = timeout_s
+        self._moments = moments
         self._watchdog = watchdog
         on_cpu = flat.data.device.type == "cpu"
         self._host = flat.grad_and_flags if on_cpu else torch.empty(len(flat.grad_and_flags), pin_memory=True)
@@ -125,16 +128,18 @@ class AllReduce(NoExchange):
         """
         with self.counters.timed():
             shared = self._flat.grad_and_flags
-            shared[-2], shared[-1] = float(self._stop), float(enough)
+            shared[-2] = float(self._stop)
+            shared[-1] = float(enough)
             begin = time.perf_counter()
             self._host.copy_(shared)
-            complaint = f"all-reduce: a rank did not arrive within {self._timeout_s:g} s (--neighbour-timeout-s)"
-            with self._watchdog.limit(self._timeout_s, complaint):
+            message = f"all-reduce: a rank did not arrive within {self._timeout_s:g} s (--neighbour-timeout-s)"
+            with self._watchdog.limit(self._timeout_s, message):
                 self._comm.Allreduce(MPI.IN_PLACE, self._host.numpy())
                 if self._moments.size and not self._merged and self._host[-2] <= self._comm.size:
                     self._moments[:] = merge(self._moments[None], np.ones(1), self._total)
                     self._merged = True
-            self._all_stop, all_enough = bool(self._host[-2] > 0), bool(self._host[-1] > 0)
+            self._all_stop = bool(self._host[-2] > 0)
+            all_enough = bool(self._host[-1] > 0)
             self.abandoned = not self._gradients and bool(self._host[-2] >= (self._comm.size + 1) ** 2)
             self._gradients += 1
             shared.copy_(self._host.div_(self._comm.size))
@@ -146,12 +151,13 @@ class AllReduce(NoExchange):
         return values
 
     def step(self, agent_steps: int) -> bool:
-        """As without an exchange: all ranks have taken the same step."""
-        self._merged, self._gradients = False, 0
+        """End an update, in which all ranks have taken the same step. Raises DivergedError if it was not finite."""
+        self._merged = False
+        self._gradients = 0
         return super().step(agent_steps)
 
     def agree(self, stop: bool) -> bool:
-        """All ranks end together, one update after one of them wants to."""
+        """Return whether all ranks end now. They end together, one update after one of them wants to."""
         self._stop = int(stop)
         return self._all_stop
 

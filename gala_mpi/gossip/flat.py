@@ -23,7 +23,7 @@ class Flat(Protocol):
         """Tensors that ranks take from rank 0 at the start, to the last bit, beside what is averaged."""
 
     def host(self) -> npt.NDArray[np.float32]:
-        """The values in host memory: themselves, or a fresh copy."""
+        """Return the values in host memory: themselves, or a fresh copy."""
 
     def store_host(self, *, alike: bool = False) -> None:
         """Take over what was written into the array that `host` gave.
@@ -41,12 +41,13 @@ class FlatArray:
                 f"the array is {values.dtype} {values.shape}; expected float32, not empty, contiguous and writable"
             )
         self._values: npt.NDArray[np.float32] = values.reshape(-1)
-        self.size, self.layout = int(values.size), ("array", values.shape)
+        self.size = int(values.size)
+        self.layout = ("array", values.shape)
         self.given_once = ()
 
     def host(self) -> npt.NDArray[np.float32]:
-        """The array, (n,)."""
+        """Return the array, (n,)."""
         return self._values
 
     def store_host(self, *, alike: bool = False) -> None:
-        """It is there already."""
+        """Do nothing, as `host` gives the array itself."""

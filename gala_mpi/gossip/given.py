@@ -69,22 +69,31 @@ def _dense_buffers(model: object) -> dict[str, Tensor]:
     }
 
 
-def given_to_gossip(
+def check_arguments(
     model: nn.Module | npt.NDArray[np.float32] | Flat,
     topology: str | Topology,
     comm: Intracomm,
     options: dict[str, object],
     moments: Moments = NONE,
 ) -> tuple[tuple[Flat, Topology | None], dict[str, object]]:
-    """What is made of the arguments without a message, and the facts that all ranks must share.
+    """Check the arguments of `Gossip`. Return the flat parameters and the graph, and what all ranks must share.
 
-    Raises ValueError, and ConfigError for a topology that is none. Local.
+    Args:
+        model: What is averaged.
+        topology: A graph, its name, or the path of an edge list.
+        comm: The ranks, to which nothing is sent.
+        options: The other arguments by name.
+        moments: The statistics that go with the parameters.
+
+    Raises:
+        ValueError: If an argument cannot be used; ConfigError for an unknown topology.
     """
     check_kernels(learning=False)
     for name, allowed in ALLOWED.items():
         if options[name] not in allowed:
             raise ValueError(f"{name}: invalid value {options[name]!r}; expected one of {', '.join(allowed)}")
-    staleness, timeout_s = options["max_staleness"], options["neighbour_timeout_s"]
+    staleness = options["max_staleness"]
+    timeout_s = options["neighbour_timeout_s"]
     if staleness is not None and not (isinstance(staleness, int) and staleness >= 0):
         raise ValueError(f"max_staleness: invalid value {staleness!r}; expected None or an integer of at least 0")
     if not (isinstance(timeout_s, int | float) and 0 < timeout_s < math.inf):
@@ -95,28 +104,28 @@ def given_to_gossip(
     graph = known_here(topology, comm) if isinstance(topology, str) else topology
     if graph is not None and graph.size != comm.size:
         raise ValueError(f"topology: {graph.name!r} has {graph.size} ranks, but the communicator has {comm.size}")
-    told = isinstance(topology, str) and topology not in TOPOLOGIES
-    flat = flat_of(model)
+    from_file = isinstance(topology, str) and topology not in TOPOLOGIES
+    flat = as_flat(model)
     check_moments(moments)
     facts = {
         **layout_facts(flat),
         "the shape of moments": moments.shape,
         "topology": topology if isinstance(topology, str) else topology.name,
-        "the edges of the topology (digest)": "as rank 0 reads them" if told or graph is None else graph.digest,
+        "the edges of the topology (digest)": "as rank 0 reads them" if from_file or graph is None else graph.digest,
     }
     return (flat, graph), facts | options
 
 
 def layout_facts(flat: Flat) -> dict[str, object]:
-    """What ranks must share of what is averaged."""
+    """Return what ranks must share of what is averaged."""
     return {
         "the number of trained parameters": flat.size,
         "the layout of the model's parameters (digest)": _digest(flat.layout),
     }
 
 
-def flat_of(model: nn.Module | npt.NDArray[np.float32] | Flat) -> Flat:
-    """What is averaged of it. Raises ValueError for what cannot be. Local."""
+def as_flat(model: nn.Module | npt.NDArray[np.float32] | Flat) -> Flat:
+    """Return what is averaged of it. Raises ValueError for what cannot be."""
     if isinstance(model, np.ndarray):
         return FlatArray(model)
     if hasattr(model, "store_host"):
@@ -127,8 +136,8 @@ def flat_of(model: nn.Module | npt.NDArray[np.float32] | Flat) -> Flat:
     return flatten(cast("nn.Module", model))
 
 
-def device_of(flat: Flat) -> Device | None:
-    """The device that the values live on and that messages can stay on; None for what is exchanged in host memory."""
+def exchange_device(flat: Flat) -> Device | None:
+    """Return the GPU that the values live on and that messages can stay on, or None for host memory."""
     data = getattr(flat, "data", None)
     if data is None or data.device.type != "cuda":
         return None

@@ -10,18 +10,18 @@ The mix is a plain average. Weights by message age and outer momentum steps gain
 rate, and the best of these rules needs fresh parameters, for which ranks would have to wait.
 
 That wait cannot lock ranks against each other. Each posts before it waits. So if a rank waits for a neighbour that
-waits itself, that one's message was taken already, or is on its way and will end the wait. Taken it was before the
-waiting rank began its update, so the neighbour began its own update sooner. Round a circle of ranks that all wait, each
-would have begun sooner than the one before. Over a rotating topology a rank waits only while it has no message at all.
-If all ranks waited, each would have posted to one that then has a message; so some rank goes on, and in time comes to
-every round. A rank that has a finished or lost in-neighbour there does not wait, nor does one that has posted to
-nobody.
+waits itself, that one's message was taken already, or is on its way and will end the wait. If it was taken, that was
+before the waiting rank began its update, so the neighbour began its own update sooner. Round a circle of ranks that all
+wait, each would have begun sooner than the one before. Over a rotating topology a rank waits only while it has no
+message at all. If all ranks waited, each would have posted to one that then has a message; so some rank continues, and
+in time comes to every round. A rank that has a finished or lost in-neighbour there does not wait, nor does one that has
+posted to nobody.
 
 A message carries its sender's update, which tells the round that its weight is of (`topology.mixing_weights`). The
 receiver's own round has no part in that: ranks drift apart, and a rank that mixed the messages of its own round alone
 would find ever fewer. So what a topology promises for the end of a period holds for ranks that are in step.
 
-A rank that diverged posts nothing at that update, so it must not wait for a neighbour that waits for it: it goes on
+A rank that diverged posts nothing at that update, so it must not wait for a neighbour that waits for it: it continues
 with the newest message that it holds or finds. The slot of one that it holds stays its own until it takes the next.
 """
 
@@ -47,13 +47,13 @@ from gala_mpi.gossip.consensus import (
     store_buffers,
 )
 from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.given import given_to_gossip, share_parameters
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
+from gala_mpi.gossip.given import check_arguments, share_parameters
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Received
 from gala_mpi.gossip.membership.news import SHORTEST_ROUND_S
 from gala_mpi.gossip.membership.table import MembershipTable
 from gala_mpi.gossip.moments import NONE, Moments
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology
-from gala_mpi.gossip.topology.shared_topology import told_by_rank_0
+from gala_mpi.gossip.topology.shared_topology import broadcast_topology
 from gala_mpi.gossip.traffic import WIRES, ExchangeCounters
 from gala_mpi.gossip.transport.mailbox import About
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 REST_S = 0.5
-"""The time between two polls of its own membership table during steps. In waits it is a round of news."""
+"""The time between two polls of its own membership table during steps. In waits it is a round of membership updates."""
 log = logging.getLogger(__name__)
 
 
@@ -88,12 +88,12 @@ class Gossip(ClosedTogether):
       are float64, bfloat16 or float16, all stay where they are, and a float32 copy is exchanged (`FlatCopy`).
     - `topology`: a name, the path of an edge list, or a `Topology` over `comm.size` ranks.
     - `wire`: the type of the parameters in messages: float32, bfloat16 or float16.
-    - `max_staleness`: a step waits for an in-neighbour after so many updates without a message of it. None: no step
+    - `max_staleness`: a step waits for an in-neighbour after this many updates without a message of it. None: no step
       waits.
     - `neighbour_timeout_s`: an in-neighbour that is silent for so long is left out until it is heard again.
     - `delivery`: auto, inline, background, or device (from GPU to GPU where that can be).
-    - `on_divergence`: what a rank does whose parameters are not finite. adopt: it goes on with a neighbour's. stop: it
-      raises DivergedError.
+    - `on_divergence`: what a rank does whose parameters are not finite. adopt: it continues with a neighbour's. stop:
+      it raises DivergedError.
     - `while_waiting`: called again and again while a step waits for messages. It must not wait itself.
     - `broadcast`: False leaves each rank its own parameters and buffers, as after a restart.
     - `moments`: running statistics that belong to the parameters: an array (3, n) of counts, means and sums of squared
@@ -133,14 +133,17 @@ class Gossip(ClosedTogether):
             "on_divergence": on_divergence,
             "broadcast": broadcast,
         }
-        self._flat, known = alike_on_all_ranks(comm, lambda: given_to_gossip(model, topology, comm, options, moments))
+        self._flat, known = alike_on_all_ranks(comm, lambda: check_arguments(model, topology, comm, options, moments))
         if isinstance(topology, str) and topology not in TOPOLOGIES:
-            topology = told_by_rank_0(topology, known, comm)
+            topology = broadcast_topology(topology, known, comm)
         # Others hand over what stays where it is.
         self._model = model if self._flat is not model and not isinstance(model, np.ndarray) else None
-        self._moments, self._ended, self._closed = moments, False, False
+        self._moments = moments
+        self._ended = False
+        self._closed = False
         # What is under way here, after a close that timed out too, meets nothing of the user's.
-        self._comm, self._wire = comm.Dup(), WIRES.index(wire)
+        self._comm = comm.Dup()
+        self._wire = WIRES.index(wire)
         self._timeout_s = neighbour_timeout_s
         self._adopts = on_divergence == "adopt"
         self._while_waiting = while_waiting
@@ -150,10 +153,19 @@ class Gossip(ClosedTogether):
             self._comm.Bcast(moments, root=0)
         nbytes = self._flat.size * _native.WIRE_ITEMSIZE[wire] + moments.nbytes
         self._connections = made = Connections(
-            self._comm, topology, delivery, roster, nbytes, neighbour_timeout_s, self.attend
+            self._comm,
+            topology,
+            delivery,
+            membership=roster,
+            nbytes=nbytes,
+            timeout_s=neighbour_timeout_s,
+            while_waiting=self.attend,
         )
-        self.topology, self.outboxes = made.topology, made.mailboxes.outboxes
-        self._progress_thread, self._survivors, self._together = made.progress_thread, made.survivors, made.together
+        self.topology = made.topology
+        self.outboxes = made.mailboxes.outboxes
+        self._progress_thread = made.progress_thread
+        self._survivors = made.survivors
+        self._together = made.together
         members = roster or made.own_membership
         self._together.lost = lambda: [] if members is None else np.flatnonzero(members.lost).tolist()
         self._together.stuck = stuck = lambda: members is not None and members.stuck
@@ -176,31 +188,32 @@ class Gossip(ClosedTogether):
 
     @property
     def stuck_s(self) -> float:
-        """Seconds since the progress thread last began to poll: milliseconds, unless it is stuck in MPI. Local."""
+        """Seconds since the progress thread last began to poll: milliseconds, unless it is stuck in MPI."""
         return self._progress_thread.stuck_s
 
     def average_gradient(self, grad: object, enough: bool = False) -> bool:
-        """Gossip leaves gradients alone, and each rank knows for itself whether it has had enough of a rollout."""
+        """Leave the gradient as it is, and return `enough`: each rank ends its rollout by itself."""
         return enough
 
     def step(self, agent_steps: int = 0) -> bool:
         """Post the parameters, then mix the messages that are there; wait for those that the staleness asks for.
 
-        `agent_steps` is told to the neighbours. Returns whether the parameters were replaced by a neighbour's,
+        `agent_steps` is sent to the neighbours. Returns whether the parameters were replaced by a neighbour's,
         since they were not finite: the optimiser's state is then to be reset. Raises DivergedError, and RuntimeError
         if the model's parameters were moved or replaced since this object was made.
         """
         with self.counters.timed():
             self._check()
-            self._update, self._agent_steps = self._update + 1, agent_steps
+            self._update = self._update + 1
+            self._agent_steps = agent_steps
             self._progress_thread.check()
             self.come_by(REST_S)
             state = self._traffic.begin()
             self._follow()
-            found, wait = self._heard.look()
-            taken = self._traffic.take() if found and not wait else []
+            has_messages, wait = self._heard.look()
+            received = self._traffic.take() if has_messages and not wait else []
             sent = self.counters.messages_sent
-            if not self.post_and_mix(state, self._targets[self.topology.turn(self._update)], taken):
+            if not self.post_and_mix(state, self._targets[self.topology.turn(self._update)], received):
                 self._recover(state)
                 self._traffic.settle([])
                 return True
@@ -211,9 +224,9 @@ class Gossip(ClosedTogether):
                 if self.counters.messages_sent > sent:
                     # Ends: a neighbour that stays silent becomes lost, and a lost one is not waited for.
                     self._wait_until(lambda: not self._heard.look()[1])
-                taken = self._traffic.take()
-                self._traffic.mix(state, taken)
-            self._traffic.settle(taken)
+                received = self._traffic.take()
+                self._traffic.mix(state, received)
+            self._traffic.settle(received)
         return False
 
     def _check(self) -> None:
@@ -241,7 +254,8 @@ class Gossip(ClosedTogether):
     def _follow(self) -> None:
         """Hear and send to whom the survivors' ring says, and carry its messages."""
         if self._survivors.look():
-            source, inbox = self._survivors.source, self._survivors.inbox
+            source = self._survivors.source
+            inbox = self._survivors.inbox
             self._heard.stand_in(None if source is None or inbox is None else InNeighbour(source, inbox, number=None))
 
     def publish(self) -> None:
@@ -252,12 +266,12 @@ class Gossip(ClosedTogether):
         self._traffic.publish()
 
     def attend(self) -> None:
-        """Be there for the others, in a wait for something else."""
+        """Stay visible to the other ranks during a wait for something else."""
         self._while_waiting()
         self.come_by()
 
     def pause(self) -> npt.NDArray[np.float32]:
-        """Tell the out-neighbours that no message will follow this one for a while; the parameters in host memory."""
+        """Mark this rank's message as its last for a while, and return the parameters in host memory."""
         state = self._flat.host()
         payload = state if _native.all_finite(state) else state[:0]
         self._traffic.post(payload, self.outboxes.values(), {**self._about(), "last": True})
@@ -268,7 +282,7 @@ class Gossip(ClosedTogether):
         self._connections.poll(rest_s)
 
     def agree(self, stop: bool) -> bool:
-        """Whether this rank ends: each decides for itself."""
+        """Return whether this rank ends: each decides for itself."""
         return stop
 
     def go_on_from(self, update: int, heard: Mapping[int, int]) -> None:
@@ -278,12 +292,12 @@ class Gossip(ClosedTogether):
             neighbour.update = heard.get(neighbour.rank, neighbour.update)
 
     def state_dict(self) -> dict[str, Any]:
-        """What a restart goes on from, beside the model's own state: plain numbers. Local."""
+        """Return what a restart needs beside the model's own state, as plain numbers."""
         heard = {neighbour.rank: neighbour.update for neighbour in self.in_neighbours}
         return {"update": self._update, "counters": asdict(self.counters), "heard": heard}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state_dict` gave, on this rank or on another one. Local.
+        """Resume from what `state_dict` gave, on this rank or on another one.
 
         Raises ValueError, and changes nothing, if it is no such state.
         """
@@ -317,12 +331,12 @@ class Gossip(ClosedTogether):
         self._check()
         state = self.pause()
         replaced = not _native.all_finite(state)
-        found = mean_buffers(self._model, state, self._together, timeout_s) if buffers else []
+        buffer_means = mean_buffers(self._model, state, self._together, timeout_s) if buffers else []
         mean = mean_of_all(state, self._together, timeout_s)
         self._moments[:] = merged_of_all(self._moments, state, self._together, timeout_s)
         state[:] = mean
         self._flat.store_host(alike=True)
-        store_buffers(found)
+        store_buffers(buffer_means)
         self.pass_over()
         return replaced
 
@@ -331,7 +345,7 @@ class Gossip(ClosedTogether):
         self._traffic.take()
 
     def consensus_distance(self, timeout_s: float = 600.0) -> float:
-        """How far ranks are apart: the root mean square of their L2 distances to the mean of all. Collective.
+        """Return how far ranks are apart: the root mean square of their L2 distances to the mean of all. Collective.
 
         Of the ranks whose parameters are finite. Raises as `average` does.
         """
@@ -339,17 +353,17 @@ class Gossip(ClosedTogether):
         return distance_to_mean(self.pause(), self._together, timeout_s)
 
     def give_up(self) -> None:
-        """The others do not wait for this rank for ever."""
+        """Do nothing, as the others never wait for this rank without a deadline."""
 
     def finish(self) -> None:
-        """Tell the out-neighbours that no message will follow this one, which is empty if its values are not finite."""
+        """Send the out-neighbours this rank's last message, which is empty if its values are not finite."""
         self._ended = True
         self.pause()
         if self._connections.own_membership is not None:
             self._connections.own_membership.finish()
 
     def arrived(self) -> bool:
-        """Whether all that this rank has sent over the topology has arrived."""
+        """Return whether all that this rank has sent over the topology has arrived."""
         self._progress_thread.check()
         self.come_by()
         return not any(outbox.pending for outbox in self.outboxes.values())
@@ -378,15 +392,16 @@ class Gossip(ClosedTogether):
             raise self._together.too_late("the end of the exchange", timeout_s)
         self.free()
 
-    def post_and_mix(self, state: npt.NDArray[np.float32], targets: Sequence[int], taken: Sequence[Taken] = ()) -> bool:
-        """Send the parameters and average them with what was taken; False if they are not finite: nothing is sent.
-
-        A part of `step`.
+    def post_and_mix(
+        self, state: npt.NDArray[np.float32], targets: Sequence[int], received: Sequence[Received] = ()
+    ) -> bool:
+        """Send the parameters, and average them with the messages. Return False, and send nothing, if they are not
+        finite.
         """
         deliveries = [self.outboxes[target] for target in targets]
         if self._survivors.outbox is not None:
             deliveries.append(self._survivors.outbox)
-        return self._traffic.post_and_mix(state, deliveries, taken, self._about())
+        return self._traffic.post_and_mix(state, deliveries, received, self._about())
 
     def _about(self) -> About:
         return {
@@ -408,7 +423,7 @@ class Gossip(ClosedTogether):
         self.counters.wait_s += time.perf_counter() - begin
 
     def _recover(self, state: npt.NDArray[np.float32]) -> None:
-        """Go on with a neighbour's parameters in place of those that are not finite; none of them was posted."""
+        """Adopt a neighbour's parameters in place of those that are not finite. None of these was posted."""
         self.counters.divergences += 1
         what = f"the parameters are not finite after update {self._update}"
         if not self._adopts:

@@ -47,14 +47,14 @@ def check_moments(moments: npt.NDArray[Any]) -> None:
         or not moments.flags.c_contiguous
         or not moments.flags.writeable
     ):
-        found = f"{moments.dtype} {moments.shape}" if isinstance(moments, np.ndarray) else type(moments).__name__
-        raise ValueError(f"moments: got {found}; expected float64 (3, n), contiguous and writable")
+        given = f"{moments.dtype} {moments.shape}" if isinstance(moments, np.ndarray) else type(moments).__name__
+        raise ValueError(f"moments: got {given}; expected float64 (3, n), contiguous and writable")
 
 
 def merge(
     populations: Moments, weights: npt.NDArray[np.float64], total: Callable[[Moments], Moments] = lambda sums: sums
 ) -> Moments:
-    """The moments (3, n) of weighted populations (K, 3, n), by their weights (K,), of which some are above 0.
+    """Return the moments (3, n) of weighted populations (K, 3, n), by their weights (K,), of which some are above 0.
 
     total: adds up an array over all that take part, if these are not all: other ranks, say.
     """
@@ -77,11 +77,13 @@ class Appendix:
     """
 
     def __init__(self, moments: Moments, begin: int) -> None:
-        self._moments, self._begin, self.end = moments, begin, begin + moments.nbytes
+        self._moments = moments
+        self._begin = begin
+        self.end = begin + moments.nbytes
         self._bytes = moments.reshape(-1).view(np.uint8)
 
     def without(self, payloads: list[Bytes]) -> list[Bytes]:
-        """The parameters in payloads."""
+        """Return the parameters in payloads."""
         return [payload[: self._begin] for payload in payloads] if self._moments.size else payloads
 
     def write(self, payloads: list[Bytes]) -> None:

@@ -1,4 +1,4 @@
-"""All-reduce inside a node, gossip between nodes: the ranks of a node go on as one agent.
+"""All-reduce inside a node, gossip between nodes: the ranks of a node act as one agent.
 
 A step takes the mean of the node's parameters by an all-reduce. The lowest rank of the node, its leader, then makes a
 step of `Gossip` with the leaders of other nodes, and hands its parameters to the others. So between nodes nobody waits
@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from gala_mpi import _native
 from gala_mpi.gossip.consensus import DivergedError, distance_to_mean, mean_buffers, mean_of_all, store_buffers
-from gala_mpi.gossip.given import flat_of, layout_facts, share_parameters
+from gala_mpi.gossip.given import as_flat, layout_facts, share_parameters
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.mpi.bounded import BoundedCollectives
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 
 OPTIONS = ("wire", "max_staleness", "neighbour_timeout_s", "delivery", "on_divergence", "while_waiting")
 # What a leader tells its node beside the parameters.
-USUAL, REPLACED, DIVERGED = 0.0, 1.0, 2.0
+USUAL = 0.0
+REPLACED = 1.0
+DIVERGED = 2.0
 
 
 class NodeGossip(ClosedTogether):
@@ -49,7 +51,7 @@ class NodeGossip(ClosedTogether):
     leader's exchange, with its counters, and None on all other ranks.
 
     - `topology`: that of the nodes, in the order of their lowest ranks.
-    - `node`: the ranks that go on as one, a communicator that this object uses and does not free. None: those of
+    - `node`: the ranks that act as one, a communicator that this object uses and does not free. None: those of
       `comm` that share memory.
     - `node_timeout_s`: how long a rank waits for the others of its node.
     - `options`: wire, max_staleness, neighbour_timeout_s, delivery (a name), on_divergence and while_waiting of
@@ -74,7 +76,7 @@ class NodeGossip(ClosedTogether):
                 raise ValueError(f"{unknown[0]}: unknown option; expected one of {', '.join(OPTIONS)}")
             if not isinstance(options.get("delivery", ""), str):
                 raise ValueError("delivery: must be a name; expected auto, inline, background or device")
-            flat = flat_of(model)
+            flat = as_flat(model)
             return flat, {**layout_facts(flat), "node_timeout_s": node_timeout_s, "broadcast": broadcast}
 
         self._flat = alike_on_all_ranks(comm, prepare)
@@ -82,11 +84,14 @@ class NodeGossip(ClosedTogether):
         # What is under way here meets nothing of the user's.
         self._comm = comm.Dup()
         here = comm.Split(node_leaders(comm)[comm.rank], comm.rank) if node is None else node.Dup()
-        self._timeout_s, self._ended, self._closed = node_timeout_s, False, False
+        self._timeout_s = node_timeout_s
+        self._ended = False
+        self._closed = False
         self._node = cast("Intracomm", here)
         self._inside = BoundedCollectives(self._node, self._attend)
         self._together = BoundedCollectives(self._comm, self._attend)
-        leads, self._weight = here.rank == 0, 1 / here.size
+        leads = here.rank == 0
+        self._weight = 1 / here.size
         self.gossip: Gossip | None = None
         # Parameters, and what the leader tells.
         self._message = np.zeros(self._flat.size + 1, np.float32)
@@ -105,10 +110,10 @@ class NodeGossip(ClosedTogether):
                 refusal = RuntimeError(f"{type(error).__name__}: {error}")
         peers.Free()
         # Leaders are refused alike, and the others are to know.
-        for found in comm.allgather(refusal):
-            if found is not None:
+        for any_refusal in comm.allgather(refusal):
+            if any_refusal is not None:
                 self._free()
-                raise found
+                raise any_refusal
 
     def step(self, agent_steps: int = 0) -> bool:
         """Take the mean over the node, and gossip with other nodes. Collective over the node.
@@ -118,19 +123,21 @@ class NodeGossip(ClosedTogether):
         """
         self._check()
         self._take_mean()
-        told, failure = USUAL, None
+        outcome = USUAL
+        failure = None
         if self.gossip is not None:
             try:
-                told = REPLACED if self.gossip.step(agent_steps) else USUAL
+                outcome = REPLACED if self.gossip.step(agent_steps) else USUAL
             except DivergedError as error:
-                told, failure = DIVERGED, error
-        told = self._hand_round(told)
-        if told == DIVERGED:
+                outcome = DIVERGED
+                failure = error
+        outcome = self._hand_round(outcome)
+        if outcome == DIVERGED:
             raise failure or DivergedError("the parameters of this node are not finite, and its leader found no others")
-        return told == REPLACED
+        return outcome == REPLACED
 
     def publish(self) -> None:
-        """Send what a GPU has copied since the last step: as `Gossip.publish`. Local."""
+        """Send what a GPU has copied since the last step: as `Gossip.publish`."""
         if self.gossip is not None:
             self.gossip.publish()
 
@@ -141,12 +148,12 @@ class NodeGossip(ClosedTogether):
             self._flat.check(self._model)  # type: ignore[attr-defined]
 
     def _attend(self) -> None:
-        """A leader that waits for its node, or for all, is there for the leaders of others."""
+        """Keep a leader visible to the other leaders while it waits for its node, or for all."""
         if self.gossip is not None:
             self.gossip.attend()
 
     def _pause(self) -> None:
-        """No other node waits for this one while it waits for all."""
+        """Let no other node wait for this one while it waits for all."""
         if self.gossip is not None:
             self.gossip.pause()
 
@@ -156,26 +163,26 @@ class NodeGossip(ClosedTogether):
         self._pause()
         state = self._flat.host()
         replaced = not _native.all_finite(state)
-        found = mean_buffers(self._model, state, self._together, timeout_s, self._weight) if buffers else []
+        buffer_means = mean_buffers(self._model, state, self._together, timeout_s, self._weight) if buffers else []
         state[:] = mean_of_all(state, self._together, timeout_s, self._weight)
         self._flat.store_host(alike=True)
-        store_buffers(found)
+        store_buffers(buffer_means)
         if self.gossip is not None:
             self.gossip.pass_over()
         return replaced
 
     def consensus_distance(self, timeout_s: float = 600.0) -> float:
-        """How far the leaders are apart, as `Gossip` has it. Collective, raises as that does."""
+        """Return how far the leaders are apart, as `Gossip` has it. Collective, raises as that does."""
         self._check()
         self._pause()
         return distance_to_mean(self._flat.host(), self._together, timeout_s, float(self.gossip is not None))
 
     def state_dict(self) -> dict[str, Any]:
-        """What a restart goes on from: the leader's, and empty on all other ranks. Local."""
+        """Return what a restart needs: the leader's state, and an empty one on all other ranks."""
         return {} if self.gossip is None else self.gossip.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state_dict` gave on the leader of a node. Local."""
+        """Resume from what `state_dict` gave on the leader of a node."""
         if self.gossip is not None and state:
             self.gossip.load_state_dict(state)
 
@@ -185,13 +192,14 @@ class NodeGossip(ClosedTogether):
             state[:] = self._inside.sum(state / np.float32(self._inside.size), self._timeout_s, "step of this node")
             self._flat.store_host()
 
-    def _hand_round(self, told: float) -> float:
+    def _hand_round(self, outcome: float) -> float:
         """Give the node the leader's parameters, and a number, which is returned."""
         if self._inside.size == 1:
-            return told
+            return outcome
         state = self._flat.host()
         if self._inside.rank == 0:
-            self._message[:-1], self._message[-1] = state, told
+            self._message[:-1] = state
+            self._message[-1] = outcome
         self._inside.give(self._message, self._timeout_s, "step of this node")
         if self._inside.rank > 0:
             state[:] = self._message[:-1]

@@ -2,7 +2,7 @@
 
 As views, posting, mixing, clipping and the optimiser's step are one pass over one buffer. A parameter keeps its
 memory format (channels_last, say) in the strides of its view. The module's Parameter objects stay the same, so an
-optimiser that holds them already goes on as before.
+optimiser that holds them already works as before.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ COPIED = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 
 
 def flatten(module: nn.Module) -> FlatParameters | FlatCopy:
-    """Its trained parameters, without gradients; raises as these do."""
+    """Flatten a module's trained parameters, without gradients. Raises ValueError as `FlatParameters` does."""
     if all(parameter.dtype == torch.float32 for parameter in module.parameters() if parameter.requires_grad):
         return FlatParameters(module, gradients=False)
     return FlatCopy(module)
@@ -33,7 +33,7 @@ def _layout(module: nn.Module) -> list[object]:
 
 
 def _trained(module: nn.Module, types: Collection[torch.dtype]) -> list[tuple[str, nn.Parameter]]:
-    """Its trained parameters and their names, which must be there, on one device, and of one of the types."""
+    """Return a module's trained parameters by name. They must exist, lie on one device, and have one of the `types`."""
     if any(isinstance(parameter, UninitializedParameter) for parameter in module.parameters()):
         raise ValueError("the module has uninitialised lazy parameters: run a forward pass first")
     named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
@@ -108,7 +108,7 @@ class FlatParameters:
         return flat.as_strided(like.shape, torch.empty_like(like).stride(), offset)
 
     def by_name(self, values: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Views into `values` (n,), one for each parameter, as the parameters themselves are views into `data`."""
+        """Return a view into `values` (n,) for each parameter, laid out as the parameters are in `data`."""
         return {name: values.as_strided(p.shape, p.stride(), offset) for name, (p, offset) in self._named.items()}
 
     def check(self, module: nn.Module) -> None:
@@ -122,7 +122,7 @@ class FlatParameters:
         return self.data.numpy()
 
     def host(self) -> npt.NDArray[np.float32]:
-        """The parameters in host memory: the live buffer itself on a CPU, else a fresh page-locked copy."""
+        """Return the parameters in host memory: the live buffer itself on a CPU, else a fresh page-locked copy."""
         if self._host is None:
             return self._live
         self._host.copy_(self.data)
@@ -145,7 +145,8 @@ class FlatCopy:
 
     def __init__(self, module: nn.Module) -> None:
         named = _trained(module, COPIED)
-        self.layout, self.given_once = _layout(module), list(module.parameters())
+        self.layout = _layout(module)
+        self.given_once = list(module.parameters())
         self._parameters = [parameter for _, parameter in named]
         # By identity: == compares elements.
         self._types = {id(parameter): parameter.dtype for parameter in self._parameters}
@@ -161,7 +162,7 @@ class FlatCopy:
         _refuse([name for name, p in trained if p.is_meta or self._types.get(id(p)) != p.dtype])
 
     def host(self) -> npt.NDArray[np.float32]:
-        """A fresh copy of the parameters in host memory."""
+        """Return a fresh copy of the parameters in host memory."""
         for view, parameter in zip(self._views, self._parameters, strict=True):
             view.copy_(parameter.detach())
         return self._copy.numpy()
@@ -169,7 +170,8 @@ class FlatCopy:
     def store_host(self, *, alike: bool = False) -> None:
         """Take over what was written into the array that `host` gave; `alike`: with no digits of this rank's own."""
         for view, parameter in zip(self._views, self._parameters, strict=True):
-            values, wanted = parameter.detach(), view.to(parameter.device, parameter.dtype)
+            values = parameter.detach()
+            wanted = view.to(parameter.device, parameter.dtype)
             if parameter.dtype == torch.float64 and not alike:
                 digits = values - values.float().double()
                 # Of a value far from the new one they would be no last digits any more.

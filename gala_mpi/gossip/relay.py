@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def relay_bytes(parameters: int) -> int:
-    """The shared memory of one rank's row."""
+    """Return the shared memory of one rank's row."""
     return whole_pages(4 * (parameters + 1))
 
 
@@ -52,17 +52,20 @@ class Relay:
     def __init__(self, comm: Intracomm, leaders: Sequence[int], grad: npt.NDArray[np.float32]) -> None:
         ask_for_room(comm, leaders, relay_bytes(len(grad)) + PAGE_BYTES)
         group = cast("Intracomm", comm.Split(relay_group_of(comm.rank, leaders)[0], comm.rank))
-        self.size, self._own, nbytes = group.size, group.rank, group.size * relay_bytes(len(grad))
+        self.size = group.size
+        self._own = group.rank
+        nbytes = group.size * relay_bytes(len(grad))
         # The memory stays mapped on the others if its owner dies.
         self._window = Window(group, 0 if group.rank else nbytes, shared=True)
         group.Free()
         memory = self._window.shared_memory(0, 0, nbytes)
         assert memory is not None
         self._sums = memory.view(np.uint32).reshape(self.size, -1)
-        self._grad, self._seen = grad, np.zeros(len(grad) + 1, np.uint32)
+        self._grad = grad
+        self._seen = np.zeros(len(grad) + 1, np.uint32)
 
     def step(self) -> None:
-        """Publish the gradient, and replace it with the group's since the last step, divided by `size`. Local."""
+        """Publish the gradient, and replace it with the group's since the last step, divided by `size`."""
         if self.size > 1:
             _native.relay(self._grad, self._sums, self._own, self._seen)
 

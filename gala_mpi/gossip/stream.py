@@ -32,7 +32,8 @@ import numpy.typing as npt
 if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailboxes import Mailboxes
 
-MESSAGE_BYTES, FEWEST_ROWS = 2**18, 32
+MESSAGE_BYTES = 2**18
+FEWEST_ROWS = 32
 # Between two messages to a neighbour, which bounds the traffic.
 PAUSE_S = 0.01
 Rows = npt.NDArray[Any]
@@ -42,10 +43,11 @@ class Circulant:
     """The graph of a stream: edges both ways, at distances of 1, the cube root of `size` and its square."""
 
     def __init__(self, size: int) -> None:
-        self._size, self._strides = size, [round(size ** (power / 3)) for power in range(3)]
+        self._size = size
+        self._strides = [round(size ** (power / 3)) for power in range(3)]
 
     def in_neighbours(self, rank: int) -> list[int]:
-        """Ascending."""
+        """Return the ranks that send to `rank`, ascending."""
         return sorted({(rank + sign * stride) % self._size for stride in self._strides for sign in (1, -1)} - {rank})
 
     out_neighbours = in_neighbours
@@ -56,43 +58,52 @@ def _entry(row: np.dtype[Any]) -> np.dtype[np.void]:
 
 
 def message_bytes(row: np.dtype[Any]) -> int:
-    """The capacity of a mailbox for rows of this type."""
+    """Return the capacity of a mailbox for rows of this type."""
     return max(MESSAGE_BYTES, FEWEST_ROWS * _entry(row).itemsize)
 
 
 class Stream:
-    """The end of one `rank` of `size`, with its mailboxes over a `Circulant`. Local.
+    """The end of one `rank` of `size`, with its mailboxes over a `Circulant`.
 
     In a message's header, `update` is the length of the sender's log, and `agent_steps` its acknowledgement.
     """
 
     def __init__(self, rank: int, size: int, row: np.dtype[Any], mailboxes: Mailboxes) -> None:
-        self._rank, self._row, self._entry, self._mailboxes = rank, row, _entry(row), mailboxes
-        self._inboxes, self._outboxes = inboxes, outboxes = mailboxes.inboxes, mailboxes.outboxes
+        self._rank = rank
+        self._row = row
+        self._entry = _entry(row)
+        self._mailboxes = mailboxes
+        self._inboxes = mailboxes.inboxes
+        self._outboxes = mailboxes.outboxes
         self._capacity = message_bytes(row) // self._entry.itemsize
-        self._log, self._length, self._posted, self._next_s = bytearray(), 0, 0, -math.inf
+        self._log = bytearray()
+        self._length = 0
+        self._posted = 0
+        self._next_s = -math.inf
         self._highest = np.zeros(size, np.int64)
-        self._read, self._acknowledged = dict.fromkeys(inboxes, 0), dict.fromkeys(outboxes, 0)
+        self._read = dict.fromkeys(self._inboxes, 0)
+        self._acknowledged = dict.fromkeys(self._outboxes, 0)
         self.missed = 0
         """Rows of other ranks that this one will never get."""
 
     def trade(self, own: Rows) -> Rows:
         """Add this rank's new rows (n,); returns those of other ranks that have arrived since the last call."""
         due = time.monotonic() >= self._next_s
-        found = b"".join([self._take(source) for source in self._inboxes]) if due else b""
+        arrived = b"".join([self._take(source) for source in self._inboxes]) if due else b""
         entries = np.zeros(len(own), self._entry)
-        entries["origin"], entries["row"] = self._rank, own.view(self._entry["row"])
+        entries["origin"] = self._rank
+        entries["row"] = own.view(self._entry["row"])
         entries["number"] = self._highest[self._rank] + 1 + np.arange(len(own))
         self._highest[self._rank] += len(own)
-        self._log += found + entries.tobytes()
-        self._length += len(found) // self._entry.itemsize + len(own)
+        self._log += arrived + entries.tobytes()
+        self._length += len(arrived) // self._entry.itemsize + len(own)
         del self._log[: -self._capacity * self._entry.itemsize]
         if due and self._length > self._posted:
             self._post()
-        return np.frombuffer(found, self._entry)["row"].copy().view(self._row)
+        return np.frombuffer(arrived, self._entry)["row"].copy().view(self._row)
 
     def arrived(self) -> bool:
-        """Whether no message is under way."""
+        """Return whether no message is under way."""
         return not any(outbox.pending for outbox in self._outboxes.values())
 
     def free(self) -> None:
@@ -100,11 +111,12 @@ class Stream:
         self._mailboxes.free()
 
     def _take(self, source: int) -> bytes:
-        """The entries of a neighbour's message that are new here."""
+        """Return the entries of a neighbour's message that are new here."""
         if (message := self._inboxes[source].take()) is None:
             return b""
         entries = message.payload.view(self._entry)
-        self._read[source], self._acknowledged[source] = message.update, message.agent_steps
+        self._read[source] = message.update
+        self._acknowledged[source] = message.agent_steps
         if len(entries := entries[entries["number"] > self._highest[entries["origin"]]]):
             before = self._highest.sum()
             np.maximum.at(self._highest, entries["origin"], entries["number"])
@@ -112,7 +124,8 @@ class Stream:
         return bytes(entries.tobytes())
 
     def _post(self) -> None:
-        self._posted, self._next_s = self._length, time.monotonic() + PAUSE_S
+        self._posted = self._length
+        self._next_s = time.monotonic() + PAUSE_S
         for target, outbox in self._outboxes.items():
             unread = self._log[(self._acknowledged[target] - self._length) * self._entry.itemsize :]
             outbox.post(

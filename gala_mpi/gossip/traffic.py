@@ -1,4 +1,4 @@
-"""How parameters go out and messages come in: posted, taken, mixed or rejected, and counted. All of it is local.
+"""How parameters go out and messages come in: posted, taken, mixed or rejected, and counted.
 
 Who is sent to, and when there is a mix, `gossip` decides.
 
@@ -23,7 +23,7 @@ import numpy.typing as npt
 
 from gala_mpi import _native
 from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Received
 from gala_mpi.gossip.moments import NONE, Appendix, Moments
 
 if TYPE_CHECKING:
@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 # A message names the type of its parameters by its place here.
 WIRES = ("float32", "bfloat16", "float16")
-AGE, DISTANCE = attrgetter("message_age_s"), attrgetter("distance")
+AGE = attrgetter("message_age_s")
+DISTANCE = attrgetter("distance")
 log = logging.getLogger(__name__)
 
 
@@ -77,7 +78,9 @@ class Traffic:
 
     def __init__(self, flat: Flat, wire: int, heard: InNeighbours, moments: Moments = NONE) -> None:
         self.counters = ExchangeCounters()
-        self._flat, self._wire, self._heard = flat, wire, heard
+        self._flat = flat
+        self._wire = wire
+        self._heard = heard
         self._appendix = Appendix(moments, flat.size * _native.WIRE_ITEMSIZE[WIRES[wire]])
         self._as_they_are = WIRES[wire] == "float32"
         # Where a message is put together that is not written into its slot at once. Untouched it takes no memory.
@@ -86,22 +89,29 @@ class Traffic:
         self._warned_of_range = False
 
     def begin(self) -> npt.NDArray[np.float32]:
-        """The parameters as they are now, for the calls below."""
+        """Return the parameters as they are now, for the calls below."""
         return self._flat.host()
 
     def publish(self) -> None:
         """Let go what was posted and has not gone out yet: nothing here, see `device_traffic`."""
 
     def all_finite(self, state: npt.NDArray[np.float32]) -> bool:
-        """Whether the parameters are."""
+        """Return whether the parameters are finite."""
         return _native.all_finite(state)
 
     def post_and_mix(
-        self, state: npt.NDArray[np.float32], deliveries: Sequence[Delivery], taken: Sequence[Taken], about: About
+        self, state: npt.NDArray[np.float32], deliveries: Sequence[Delivery], received: Sequence[Received], about: About
     ) -> bool:
-        """Send the parameters and average them with what was taken; False if they are not finite: nothing is sent.
+        """Send the parameters, and average them with the messages. Return False, and send nothing, if they are not
+        finite.
 
-        In one pass over the parameters, where they are sent as they are and by stores.
+        That is one pass over the parameters, where they are sent as they are and by stores.
+
+        Args:
+            state: The parameters, as `begin` gave them.
+            deliveries: The ways to this update's targets.
+            received: The messages to mix.
+            about: The header's fields.
         """
         end = self._appendix.end
         stored = [slot for delivery in deliveries if self._as_they_are and (slot := delivery.slot(end)) is not None]
@@ -109,10 +119,12 @@ class Traffic:
             if not _native.all_finite(state):
                 return False
             self.post(state, deliveries, about)
-            self.mix(state, taken)
+            self.mix(state, received)
             return True
-        payloads, weights = [message.payload for _, message in taken], self._heard.weights(taken)
-        copies, others = self._appendix.without(stored), self._appendix.without(payloads)
+        payloads = [message.payload for _, message in received]
+        weights = self._heard.weights(received)
+        copies = self._appendix.without(stored)
+        others = self._appendix.without(payloads)
         finite, squared, accepted = _native.exchange(state, copies, 1 - sum(weights), others, weights)
         if finite:
             self._appendix.write(stored)
@@ -120,7 +132,7 @@ class Traffic:
                 delivery.publish(end, **about)
             self.counters.messages_sent += len(deliveries)
             self._appendix.merge(payloads, weights, accepted)
-            self._account(taken, weights, squared, accepted)
+            self._account(received, weights, squared, accepted)
         return finite
 
     def post(self, parameters: npt.NDArray[np.float32], deliveries: Collection[Delivery], about: About) -> None:
@@ -151,27 +163,28 @@ class Traffic:
                 WIRES[self._wire],
             )
 
-    def take(self) -> list[Taken]:
-        """The newest message of each in-neighbour that has sent one with parameters."""
-        taken, dropped = self._heard.take()
+    def take(self) -> list[Received]:
+        """Return the newest message of each in-neighbour that has sent one with parameters."""
+        received, dropped = self._heard.take()
         self.counters.messages_dropped += dropped
-        return taken
+        return received
 
-    def mix(self, state: npt.NDArray[np.float32], taken: Sequence[Taken]) -> None:
+    def mix(self, state: npt.NDArray[np.float32], received: Sequence[Received]) -> None:
         """Average the parameters with what was taken."""
-        payloads, weights = [message.payload for _, message in taken], self._heard.weights(taken)
+        payloads = [message.payload for _, message in received]
+        weights = self._heard.weights(received)
         others = self._appendix.without(payloads)
         squared, accepted = _native.mix(state, 1 - sum(weights), others, weights, WIRES[self._wire])
         self._appendix.merge(payloads, weights, accepted)
-        self._account(taken, weights, squared, accepted)
+        self._account(received, weights, squared, accepted)
 
     def _account(
-        self, taken: Sequence[Taken], weights: list[float], squared: list[float], accepted: list[bool]
+        self, received: Sequence[Received], weights: list[float], squared: list[float], accepted: list[bool]
     ) -> None:
         """Note what became of messages in a mix."""
         if any(accepted):
             self._flat.store_host()
-        for (neighbour, message), weight, distance, mixed in zip(taken, weights, squared, accepted, strict=True):
+        for (neighbour, message), weight, distance, mixed in zip(received, weights, squared, accepted, strict=True):
             if mixed:
                 self.counters.messages_mixed += 1
                 neighbour.distance = math.sqrt(distance)
@@ -190,9 +203,9 @@ class Traffic:
                 self.counters.messages_rejected,
             )
 
-    def settle(self, taken: list[Taken]) -> None:
-        """Count on the staleness after an update in which `taken` was mixed, but for what was rejected."""
-        mixed = self._heard.settle(taken)
+    def settle(self, received: list[Received]) -> None:
+        """Update the staleness and the counters after a mix of `received`."""
+        mixed = self._heard.settle(received)
         counters = self.counters
         if self._heard.some:
             counters.staleness = 0 if mixed else counters.staleness + 1

@@ -29,8 +29,11 @@ class BoundedCollectives:
     """
 
     def __init__(self, comm: Intracomm, while_waiting: Callable[[], object] = lambda: None) -> None:
-        self._around, self._comm, self._while_waiting = comm, comm.Dup(), while_waiting
-        self.rank, self.size = comm.rank, comm.size
+        self._around = comm
+        self._comm = comm.Dup()
+        self._while_waiting = while_waiting
+        self.rank = comm.rank
+        self.size = comm.size
         self.lost: Callable[[], Sequence[int]] = list
         """The ranks that are lost, for who knows them. Nothing is begun while there are some: that may never return."""
         self.stuck: Callable[[], bool] = bool
@@ -41,7 +44,7 @@ class BoundedCollectives:
         self._met: Request | None = None
 
     def sum(self, mine: npt.NDArray[AnyNumber], timeout_s: float, what: str) -> npt.NDArray[AnyNumber]:
-        """The sum of the ranks' vectors (n,), in the library's order; `mine` is not to be touched any more.
+        """Return the sum of the ranks' vectors (n,), in the library's order; `mine` is not to be touched any more.
 
         Collective. Raises TimeoutError if some rank does not come within `timeout_s` seconds.
         """
@@ -80,13 +83,13 @@ class BoundedCollectives:
             raise self.too_late(f"this {what}", timeout_s)
 
     def all_met(self) -> bool:
-        """Whether all ranks have come here: ask again until they have. It works after a TimeoutError, too."""
+        """Return whether all ranks have come here: ask again until they have. It works after a TimeoutError, too."""
         if self._met is None and not self.lost():
             self._met = self._around.Ibarrier()
         return self._met is not None and bool(self._met.Test())
 
     def too_late(self, what: str, timeout_s: float) -> TimeoutError:
-        """The error that says to what some rank has not come, and who is lost."""
+        """Return the error that says to what some rank has not come, and who is lost."""
         if self.stuck():
             return TimeoutError(f"{what} was not reached within {timeout_s:g} s: {STUCK_THREAD}")
         lost = self.lost()

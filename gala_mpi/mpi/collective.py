@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 GRACE_S = 1.0
 # Errors of ranks that differ, in one line.
-MOST_TOLD = 8
+MOST_LISTED = 8
 
 
 class DisagreementError(UsageError, ValueError):
@@ -38,11 +38,11 @@ class RankFailureError(Exception):
 
 
 def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
-    """What `make` gives on this rank, if it gives something on all. Collective.
+    """Call `make` on every rank, and return this rank's result if it succeeds on all. Collective.
 
-    Else all ranks raise alike: RankFailureError if one raised what is no UsageError, which is the cause there; or the
-    UsageErrors of all ranks in one. Of ranks with the same error the first alone has the cause, so it is told once. An
-    error of MPI's is raised at once: nobody may be there to agree with.
+    Otherwise all ranks raise alike: the UsageErrors of all ranks in one, or RankFailureError if one raised something
+    else, which is the cause there. Of ranks with the same error only the first has the cause, so it is reported once.
+    An error of MPI's is raised at once: nobody may be there to agree with.
     """
     made: list[T] = []
     refusal: tuple[str, int, bool] | None = None
@@ -55,14 +55,15 @@ def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
         if hasattr(error, "Get_error_class"):
             raise
         failure = error
-    found = comm.allgather((refusal, None if failure is None else summary(failure)))
-    failures = [said for _, said in found]
-    if failed := [rank for rank, said in enumerate(failures) if said is not None]:
+    outcomes = comm.allgather((refusal, None if failure is None else summary(failure)))
+    failures = [text for _, text in outcomes]
+    if failed := [rank for rank, text in enumerate(failures) if text is not None]:
         raise RankFailureError(failed) from (failure if failures.index(failures[comm.rank]) == comm.rank else None)
-    if refused := {rank: one for rank, (one, _) in enumerate(found) if one is not None}:
+    if refused := {rank: one for rank, (one, _) in enumerate(outcomes) if one is not None}:
         _, code, of_setting = next(iter(refused.values()))
         everyones = ConfigError.because("", "") if of_setting else UsageError()
-        everyones.args, everyones.exit_code = (_in_one({rank: one[0] for rank, one in refused.items()}),), code
+        everyones.args = (_in_one({rank: one[0] for rank, one in refused.items()}),)
+        everyones.exit_code = code
         raise everyones
     return made[0]
 
@@ -78,19 +79,21 @@ def first_failure(comm: Intracomm, failure: str) -> str:
     return next(filter(None, comm.allgather(failure)), "")
 
 
-def _in_one(said: dict[int, str]) -> str:
-    """What ranks say, each text once, with whose it is if they differ."""
+def _in_one(texts: dict[int, str]) -> str:
+    """Join the ranks' messages: each text once, with its ranks if they differ."""
     whose: dict[str, list[int]] = {}
-    for rank, text in said.items():
+    for rank, text in texts.items():
         whose.setdefault(text, []).append(rank)
     if len(whose) == 1:
         return next(iter(whose))
-    told = [f"{spans(ranks)}: {text}" for text, ranks in whose.items()]
-    return "; ".join([*told[:MOST_TOLD], *([f"and {len(told) - MOST_TOLD} others"] if len(told) > MOST_TOLD else [])])
+    parts = [f"{spans(ranks)}: {text}" for text, ranks in whose.items()]
+    return "; ".join(
+        [*parts[:MOST_LISTED], *([f"and {len(parts) - MOST_LISTED} others"] if len(parts) > MOST_LISTED else [])]
+    )
 
 
 def alike_on_all_ranks(comm: Intracomm, make: Callable[[], tuple[T, dict[str, object]]]) -> T:
-    """What `make` gives on this rank, if the facts that it gives beside it are the same on all ranks. Collective.
+    """Return the first result of `make`, if the facts that it gives second are the same on all ranks. Collective.
 
     Raises DisagreementError on all ranks if one raised anything but an error of MPI's, or if a fact differs.
     """
@@ -106,17 +109,18 @@ def alike_on_all_ranks(comm: Intracomm, make: Callable[[], tuple[T, dict[str, ob
     except Exception as error:
         if hasattr(error, "Get_error_class"):
             raise
-        refusal, failure = kind_and_text(error), error
-    # Of many ranks only digests: facts are told where they differ.
+        refusal = kind_and_text(error)
+        failure = error
+    # Of many ranks only digests: facts are sent only where they differ.
     digest = hashlib.blake2b(repr(facts).encode(), digest_size=8).digest()
-    found = comm.allgather((refusal, digest))
-    for rank, (problem, _) in enumerate(found):
+    outcomes = comm.allgather((refusal, digest))
+    for rank, (problem, _) in enumerate(outcomes):
         if problem is not None:
             raise DisagreementError(f"rank {rank}: {problem}") from failure
-    if any(other != found[0][1] for _, other in found):
-        told = comm.allgather(facts)
-        for name, value in told[0].items():
-            for rank, others in enumerate(told):
+    if any(other != outcomes[0][1] for _, other in outcomes):
+        all_facts = comm.allgather(facts)
+        for name, value in all_facts[0].items():
+            for rank, others in enumerate(all_facts):
                 if others[name] != value:
                     raise DisagreementError(
                         f"{name} must be the same on all ranks: {value!r} on rank 0, {others[name]!r} on rank {rank}"

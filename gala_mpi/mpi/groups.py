@@ -9,15 +9,16 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 
-def groups(node_of: Sequence[int], size: int) -> list[list[int]]:
-    """All ranks in groups of `size`, which divides their number. Ranks ascend in a group, and groups by their first.
+def groups(leaders: Sequence[int], size: int) -> list[list[int]]:
+    """Divide all ranks into groups of `size`, each on one node as far as that can be.
 
-    `node_of[r]` is the lowest rank on the node of rank r. What is left over on several nodes makes groups together.
+    `size` divides the number of ranks, and `leaders[r]` is the lowest rank on the node of rank r. What is left over on
+    several nodes makes groups together. Ranks ascend in a group, and groups by their first.
     """
     whole: list[int] = []
     rest: list[int] = []
-    for node in dict.fromkeys(node_of):
-        ranks = [rank for rank, other in enumerate(node_of) if other == node]
+    for node in dict.fromkeys(leaders):
+        ranks = [rank for rank, other in enumerate(leaders) if other == node]
         full = len(ranks) // size * size
         whole += ranks[:full]
         rest += ranks[full:]
@@ -26,14 +27,14 @@ def groups(node_of: Sequence[int], size: int) -> list[list[int]]:
 
 
 def part(comm: Intracomm, size: int) -> tuple[Intracomm, Intracomm]:
-    """This rank's group, and the ranks that have the same place in theirs: of the first ones rank 0 is the job's.
+    """Return this rank's group of `size`, and the ranks that have the same place in theirs. Collective.
 
-    Collective.
+    Among the groups' first ranks, rank 0 is the job's.
     """
     # Not at the top: that import starts MPI.
     from gala_mpi.mpi.window import node_leaders
 
-    found = groups(node_leaders(comm), size)
-    number = next(number for number, ranks in enumerate(found) if comm.rank in ranks)
-    place = found[number].index(comm.rank)
+    all_groups = groups(node_leaders(comm), size)
+    number = next(number for number, ranks in enumerate(all_groups) if comm.rank in ranks)
+    place = all_groups[number].index(comm.rank)
     return cast("Intracomm", comm.Split(number, place)), cast("Intracomm", comm.Split(place, number))

@@ -15,15 +15,15 @@ ANOTHER_TRANSPORT = (
 
 
 def family(version: str) -> str:
-    """The family of an MPI library's version string."""
+    """Return the family of an MPI library's version string."""
     return next((name for mark, name in FAMILIES if mark in version), "other")
 
 
 def netmods(version: str) -> list[str]:
-    """What a library made from MPICH can send messages between nodes by, such as "ofi" and "ucx"; its default first."""
+    """Return the network modules of a library made from MPICH, such as "ofi" and "ucx", its default first."""
     return next((line.split("ch4:")[1].split() for line in version.splitlines() if "ch4:" in line), [])
 
 
 def netmod(version: str, environ: Mapping[str, str]) -> str:
-    """The one of `netmods` that it takes in this environment; "" if that is not known."""
+    """Return the one of `netmods` that it takes in this environment; "" if that is not known."""
     return next((environ[name] for name in NETMOD_VARIABLES if environ.get(name)), "".join(netmods(version)[:1]))

@@ -1,4 +1,4 @@
-"""What Open MPI's one-sided components need, so that a slow or stopped rank holds up no other. All is local.
+"""What Open MPI's one-sided components need, so that a slow or stopped rank holds up no other.
 
 osc/ucx, the default on InfiniBand, calls `ucp_worker_fence` in Win_sync, around locked atomics, and before version 5 in
 every Rput. From UCX 1.16 that fence is a blocking flush which serves no other worker, so two ranks in it can wait for
@@ -26,8 +26,8 @@ CONNECT_WITHIN_S = 60.0
 Echo = npt.NDArray[np.uint8]
 
 
-def component_of(win: MPI.Win) -> str:
-    """The component behind a new window of Open MPI, which names it so: "ucx window 3"."""
+def window_component(win: MPI.Win) -> str:
+    """Return the component behind a new window of Open MPI, which names it so: "ucx window 3"."""
     return win.Get_name().partition(" ")[0]
 
 
@@ -40,7 +40,7 @@ def progress() -> None:
 
 
 def nearby_ranks(rank: int, leaders: Sequence[int]) -> list[int]:
-    """The ranks within NEARBY_NODES of a rank's node, round the ring of nodes: those that replace lost neighbours.
+    """Return the ranks within NEARBY_NODES of a rank's node, round the ring of nodes. They replace lost neighbours.
 
     `leaders[r]` is the lowest rank of the node of rank r.
     """
@@ -114,14 +114,16 @@ class EchoedPuts:
             self._unflushed[target].clear()
 
     def _connected(self, target: int) -> bool:
-        """Whether a Get has opened this thread's connection. If a Put opens it, UCX over TCP can crash the target."""
+        """Return whether a Get has opened this thread's connection. If a Put does, UCX over TCP can crash the
+        target.
+        """
         key = threading.get_native_id(), target
         if key not in self._first:
             self._first[key] = self._ask(target)
         return _arrived(self._first[key])
 
-    def _ask(self, target: int, kept: object = None) -> Echo:
+    def _ask(self, target: int, in_flight: object = None) -> Echo:
         echo = np.zeros(1, np.uint8)
-        self._unflushed.setdefault(target, []).append((kept, echo))
+        self._unflushed.setdefault(target, []).append((in_flight, echo))
         self._win.Get([echo, 1, MPI.BYTE], target, [0, 1, MPI.BYTE])
         return echo

@@ -40,7 +40,7 @@ class Room:
 
 
 def room(path: Path) -> Room | None:
-    """The room of the file system at `path`; None if there is none. Local."""
+    """Return the room of the file system at `path`; None if there is none."""
     try:
         stat = os.statvfs(path)
     except OSError:
@@ -49,22 +49,22 @@ def room(path: Path) -> Room | None:
 
 
 def place_of_windows(library: str, environ: Mapping[str, str]) -> Path:
-    """Where the windows of a node's ranks lie, under the MPI library of that version string."""
+    """Return where the windows of a node's ranks lie, under the MPI library of that version string."""
     moved = environ.get(MOVED_BY) if family(library) == "openmpi" else None
     # If only those of one node are moved, a job may still have others.
     return Path(moved) if moved and environ.get(FAR_ONES_MOVED_BY) == moved else SHARED_MEMORY
 
 
-def in_words(found: Room | None, need: int, place: Path) -> str:
-    """What windows of `need` bytes together find at their place."""
-    if found is None:
+def in_words(space: Room | None, need: int, place: Path) -> str:
+    """Describe the room that windows of `need` bytes together find at their place."""
+    if space is None:
         return f"there is no {place}"
-    return f"the windows need {in_units(need)} of {place}, {in_units(found.free)} of {in_units(found.total)} free"
+    return f"the windows need {in_units(need)} of {place}, {in_units(space.free)} of {in_units(space.total)} free"
 
 
-def enlarge(found: Room | None, need: int, library: str) -> str:
-    """How to make room for `need` bytes beside what is used already, by MPI's own queues among others."""
-    used = 0 if found is None else found.total - found.free
+def enlarge(space: Room | None, need: int, library: str) -> str:
+    """Return how to make room for `need` bytes beside what is used already, by MPI's own queues among others."""
+    used = 0 if space is None else space.total - space.free
     size = f"{-(-int(used + need / TIGHT) // 2**20)}m"
     fix = f"docker run --shm-size={size} (or --ipc=host); as root: mount -o remount,size={size} {SHARED_MEMORY}"
     if family(library) == "openmpi":
@@ -90,7 +90,7 @@ def ask_for_room(comm: Intracomm, leaders: Sequence[int], nbytes: int) -> None:
         needs[leader] += need
         alone[leader] &= rank == leader
     for leader, need in needs.items():
-        found = facts[leader][1]
+        space = facts[leader][1]
         # The memory of a rank alone on its node is its own.
-        if not alone[leader] and need and (found is None or need > found.free):
-            raise NoRoomError(f"{in_words(found, need, place)}; fix: {enlarge(found, need, library)}")
+        if not alone[leader] and need and (space is None or need > space.free):
+            raise NoRoomError(f"{in_words(space, need, place)}; fix: {enlarge(space, need, library)}")

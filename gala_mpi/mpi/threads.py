@@ -9,7 +9,7 @@ from gala_mpi.mpi.waiting import wait_until
 
 
 def join_fully(thread: threading.Thread, timeout_s: float) -> bool:
-    """Wait until the operating system has ended a thread; False if it has not within `timeout_s` seconds. Local.
+    """Wait until the operating system has ended a thread; False if it has not within `timeout_s` seconds.
 
     Before Python 3.13, `join` returns ahead of the destructors of thread-local data. In those osc/ucx closes
     the thread's connections, and a window that is freed meanwhile releases them a second time.

@@ -40,10 +40,12 @@ def wait_until(done: Callable[[], bool], timeout_s: float) -> bool:
     If the job was stopped between two looks, what is waited for has not come nearer: that counts for a quarter of
     `timeout_s` at most.
     """
-    waited_s, looked_at_s = 0.0, time.monotonic()
+    waited_s = 0.0
+    looked_at_s = time.monotonic()
     sleep_s = 20e-6
     while not done():
-        before_s, looked_at_s = looked_at_s, time.monotonic()
+        before_s = looked_at_s
+        looked_at_s = time.monotonic()
         waited_s += min(looked_at_s - before_s, MOST_AT_ONCE * timeout_s)
         if waited_s >= timeout_s:
             return False
@@ -58,8 +60,8 @@ def wait_until(done: Callable[[], bool], timeout_s: float) -> bool:
 class Deadlines(Protocol):
     """What can bound a call that blocks."""
 
-    def limit(self, timeout_s: float, complaint: str) -> AbstractContextManager[None]:
-        """End the process with `complaint` if the block hangs for `timeout_s` seconds."""
+    def limit(self, timeout_s: float, message: str) -> AbstractContextManager[None]:
+        """End the process with `message` if the block hangs for `timeout_s` seconds."""
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ class _Limit:
 
     watchdog: Watchdog
     timeout_s: float
-    complaint: str
+    message: str
     renewed: bool
     deadline_s: float = 0.0
 
@@ -99,7 +101,9 @@ class Watchdog:
     def __init__(self, name: str) -> None:
         self.name = name
         self._limits: tuple[_Limit, ...] = ()
-        self._owner, self._arming, self._ending = threading.get_ident(), threading.RLock(), threading.Event()
+        self._owner = threading.get_ident()
+        self._arming = threading.RLock()
+        self._ending = threading.Event()
         self._had_faulthandler = faulthandler.is_enabled()
         # It prints the stack of a process that ends by SIGABRT.
         if not self._had_faulthandler:
@@ -110,22 +114,23 @@ class Watchdog:
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
         self._thread.start()
 
-    def limit(self, timeout_s: float, complaint: str, *, renewed: bool = False) -> AbstractContextManager[None]:
-        """End the process with `complaint` if the block takes over `timeout_s` seconds.
+    def limit(self, timeout_s: float, message: str, *, renewed: bool = False) -> AbstractContextManager[None]:
+        """End the process with `message` if the block takes over `timeout_s` seconds.
 
         If `renewed`, the time starts again with each sign of progress, such as the next call of a simulator. Within
-        another limit that ends sooner, that one and its complaint hold.
+        another limit that ends sooner, that one and its message hold.
         """
-        return _Limit(self, timeout_s, complaint, renewed) if threading.get_ident() == self._owner else nullcontext()
+        return _Limit(self, timeout_s, message, renewed) if threading.get_ident() == self._owner else nullcontext()
 
     @contextmanager
-    def excusing(self, timeout_s: float, complaint: str) -> Iterator[None]:
-        """As `limit`, but the limits around it stand still meanwhile: the block's time is not theirs."""
+    def excusing(self, timeout_s: float, message: str) -> Iterator[None]:
+        """Limit a block as `limit` does, while the limits around it stand still: the block's time is not theirs."""
         if threading.get_ident() != self._owner:
             yield
             return
-        outer, began_s = self._limits, _native.running_s()
-        self._hold((_Limit(self, timeout_s, complaint, False, began_s + timeout_s),))
+        outer = self._limits
+        began_s = _native.running_s()
+        self._hold((_Limit(self, timeout_s, message, False, began_s + timeout_s),))
         try:
             yield
         finally:
@@ -151,12 +156,14 @@ class Watchdog:
                 return
             limit = limits[0] if len(limits) == 1 else min(limits, key=DEADLINE)
             left_s = max(limit.deadline_s - _native.running_s(), 0.0) + LOCKED_FOR_S
-            _native.watch(min(left_s, LONGEST_S), f"{self.name} error: {limit.complaint}; {LOCKED}\n")
+            _native.watch(min(left_s, LONGEST_S), f"{self.name} error: {limit.message}; {LOCKED}\n")
 
     def _watch(self) -> None:
         calls = PROGRESS.calls
         while not self._ending.wait(WATCH_EVERY_S):
-            now_s, before, calls = _native.running_s(), calls, PROGRESS.calls
+            now_s = _native.running_s()
+            before = calls
+            calls = PROGRESS.calls
             with self._arming:
                 for limit in self._limits:
                     if limit.renewed and calls != before:
@@ -164,13 +171,13 @@ class Watchdog:
                         self._hold(self._limits)
                 nearest = min(self._limits, key=DEADLINE, default=None)
             if nearest is not None and now_s >= nearest.deadline_s:
-                self._end(nearest.complaint)
+                self._end(nearest.message)
 
-    def _end(self, complaint: str) -> None:
+    def _end(self, message: str) -> None:
         # Nobody may read the words.
         _native.end_within(SPEAK_WITHIN_S)
         try:
-            output.complain(f"{self.name} error: {complaint}; every thread's stack trace:")
+            output.complain(f"{self.name} error: {message}; every thread's stack trace:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
             _native.exit_rank(1)

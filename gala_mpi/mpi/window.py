@@ -34,11 +34,11 @@ class Pending(Protocol):
     """An operation that was started."""
 
     def Test(self) -> bool:
-        """Whether it is complete."""
+        """Return whether it is complete."""
 
 
 def node_leaders(comm: MPI.Intracomm) -> list[int]:
-    """For each rank the lowest rank with which it shares memory, by the library's own word. Collective."""
+    """Return for each rank the lowest rank with which it shares memory, as the library sees it. Collective."""
     shared = comm.Split_type(MPI.COMM_TYPE_SHARED)
     leader = shared.allreduce(comm.rank, MPI.MIN)
     shared.Free()
@@ -46,17 +46,17 @@ def node_leaders(comm: MPI.Intracomm) -> list[int]:
 
 
 def library_version() -> str:
-    """Name and version of the MPI library, in one line."""
+    """Return name and version of the MPI library, in one line."""
     return " ".join(MPI.Get_library_version().strip("\x00 \n").splitlines()[0].split())
 
 
 def world() -> MPI.Intracomm:
-    """All ranks of the job."""
+    """Return all ranks of the job."""
     return MPI.COMM_WORLD
 
 
 def is_intracomm(comm: object) -> bool:
-    """Whether this is an intracommunicator that the calling rank belongs to."""
+    """Return whether this is an intracommunicator that the calling rank belongs to."""
     return isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL
 
 
@@ -66,12 +66,12 @@ def abort(code: int) -> None:
 
 
 def may_call_from_threads() -> bool:
-    """Whether the library lets two threads of a rank call it at once."""
+    """Return whether the library lets two threads of a rank call it at once."""
     return MPI.Query_thread() == MPI.THREAD_MULTIPLE
 
 
 def may_hang_on_the_dead() -> bool:
-    """Whether the call that starts an operation to a rank that has died may never return.
+    """Return whether the call that starts an operation to a rank that has died may never return.
 
     MPICH over libfabric tries to connect for ever, with the library locked. Only what was seen not to is taken off:
     Open MPI, and MPICH over UCX.
@@ -85,7 +85,7 @@ DONE = MPI.REQUEST_NULL
 
 
 def why_no_windows(comm: MPI.Intracomm) -> str:
-    """Why this library has no windows over `comm` that can be used; empty if it has. Collective."""
+    """Return why this library has no windows over `comm` that can be used; empty if it has. Collective."""
     try:
         with Window(comm, WORD_BYTES):
             return ""
@@ -94,7 +94,7 @@ def why_no_windows(comm: MPI.Intracomm) -> str:
 
 
 def _make(comm: MPI.Intracomm, nbytes: int, own: MPI.buffer | None, *, shared: bool) -> MPI.Win:
-    """A window of `nbytes`, over `own` memory or else the library's. Collective. Raises RuntimeError."""
+    """Make a window of `nbytes`, over `own` memory or else the library's. Collective. Raises RuntimeError."""
     info = MPI.Info.Create()
     info.Set("same_disp_unit", "true")
     info.Set("mpi_minimum_memory_alignment", str(PAGE_BYTES))
@@ -123,7 +123,7 @@ def _make(comm: MPI.Intracomm, nbytes: int, own: MPI.buffer | None, *, shared: b
 class Window:
     """`nbytes` of page-aligned memory on this rank (ranks may differ), zeroed, open to every rank of `comm`.
 
-    Making and freeing it are collective; all else is local. Making it raises RuntimeError where the library has none of
+    Making and freeing it are collective. Making it raises RuntimeError where the library has none of
     the unified memory model. Offsets and sizes are in bytes, from the first page of the target's memory. In a window on
     which a second thread works (see `progress_thread`) operations are started, and each is waited for alone. A flush,
     which may wait for all that the process has started, towards dead ranks too, and with the library locked (MPICH over
@@ -147,7 +147,7 @@ class Window:
         # In memory that osc/rdma allocates, all Puts to a node go through its lowest rank, and stop if that does.
         self._own = MPI.Alloc_mem(size) if 1 < len(set(leaders)) < comm.size else None
         self._win = _make(comm, size, self._own, shared=shared)
-        component = openmpi.component_of(self._win) if is_openmpi else ""
+        component = openmpi.window_component(self._win) if is_openmpi else ""
         self.over_ucx = component == "ucx"
         self._ucx = openmpi.EchoedPuts(self._win) if self.over_ucx else None
         # osc/ucx serves other ranks only while it has a window, and they need that to free theirs. So one more.
@@ -179,13 +179,13 @@ class Window:
         comm.Barrier()
 
     def memory(self, offset: int, nbytes: int) -> Bytes:
-        """A view of this rank's own memory."""
+        """Return a view of this rank's own memory."""
         if self._memory is None:
             raise RuntimeError("the window is freed")
         return self._memory[offset : offset + nbytes]
 
     def shared_memory(self, target: int, offset: int, nbytes: int) -> Bytes | None:
-        """A view of the target's memory, to be written before a `flush`; None if the window is not shared."""
+        """Return a view of the target's memory, to be written before a `flush`; None if the window is not shared."""
         return self._shared[target][offset : offset + nbytes] if self._shared else None
 
     def put(self, data: npt.NDArray[Any], target: int, offset: int) -> None:
@@ -219,7 +219,8 @@ class Window:
         return self._fetch_and_op(target, offset, MPI.NO_OP)
 
     def _fetch_and_op(self, target: int, offset: int, op: MPI.Op) -> int:
-        word, result = [self._word, 1, MPI.INT64_T], [self._result, 1, MPI.INT64_T]
+        word = [self._word, 1, MPI.INT64_T]
+        result = [self._result, 1, MPI.INT64_T]
         place = self._shifts[target] + offset
         if self._ucx is not None:
             self._ucx.connect(target)
@@ -241,7 +242,14 @@ class Window:
         return self._start_put(data, data.nbytes, target, offset)
 
     def start_put_from(self, address: int, nbytes: int, target: int, offset: int) -> Pending:
-        """The same for memory that only the library can read, a GPU's. Not in a shared window."""
+        """Start a Put from memory that only the library can read, a GPU's. The window must not be shared.
+
+        Args:
+            address: Where the data begin.
+            nbytes: Their size.
+            target: The receiving rank.
+            offset: Their place in its memory.
+        """
         return self._start_put(MPI.buffer.fromaddress(address, nbytes, readonly=True), nbytes, target, offset)
 
     def _start_put(self, data: object, nbytes: int, target: int, offset: int) -> Pending:
@@ -271,7 +279,8 @@ class Window:
         if self._memory is not None:
             for drop in self.before_free:
                 drop()
-            self._memory, self._shared = None, []
+            self._memory = None
+            self._shared = []
             self.finish_puts()
             self._win.Unlock_all()
             self._win.Free()

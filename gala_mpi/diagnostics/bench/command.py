@@ -205,16 +205,16 @@ def _ratios(costs: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def as_text(job: Mapping[str, Any], sizes: Sequence[Mapping[str, Any]]) -> str:
-    """All sizes as tables, under what they share."""
-    said = io.StringIO()
-    console = Console(file=said, width=max(88, shutil.get_terminal_size().columns))
+    """Format all sizes as tables, under what they share."""
+    text = io.StringIO()
+    console = Console(file=text, width=max(88, shutil.get_terminal_size().columns))
     for line in _heading(job):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     for size in sizes:
         console.print(_table(size))
     for why, names in _by_reason(sizes).items():
         console.print(f"not measured: {', '.join(names)} ({why})", markup=False, highlight=False, soft_wrap=True)
-    return "\n".join(line.rstrip() for line in said.getvalue().rstrip().splitlines())
+    return "\n".join(line.rstrip() for line in text.getvalue().rstrip().splitlines())
 
 
 def _heading(job: Mapping[str, Any]) -> list[str]:
@@ -222,19 +222,19 @@ def _heading(job: Mapping[str, Any]) -> list[str]:
         f"gala-mpi bench: {job['ranks']} rank(s) on {job['nodes']} node(s), {job['topology']}, wire {job['wire']}, "
         f"delivery {job['delivery']}, {job['mpi_library']}"
     ]
-    lines += [f"OVERSUBSCRIBED: {said}; times include waiting for a core" for said in job["oversubscribed"]]
+    lines += [f"OVERSUBSCRIBED: {message}; times include waiting for a core" for message in job["oversubscribed"]]
     lines.append("median (quartiles) of a call; CPU: of the whole process, progress thread included;")
     lines.append(f"*: other processes took the core from at least {BUSY:.0%} of the calls")
     return lines
 
 
 def _by_reason(sizes: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
-    """Reason -> what was not measured for it at some size."""
-    found: dict[str, list[str]] = {}
+    """Group what was not measured at some size by the reason for it."""
+    groups: dict[str, list[str]] = {}
     for name in NAMES:
         for why in {size["not_measured"][name] for size in sizes if name in size["not_measured"]}:
-            found.setdefault(why, []).append(name)
-    return found
+            groups.setdefault(why, []).append(name)
+    return groups
 
 
 def _table(size: Mapping[str, Any]) -> Table:

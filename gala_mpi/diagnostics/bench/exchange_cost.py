@@ -54,7 +54,7 @@ REST_S = 0.0005
 LEAST_ROUNDS = 3
 
 
-class Timing(NamedTuple):
+class RoundTiming(NamedTuple):
     """One round of one case on one rank."""
 
     wall_s: float
@@ -109,7 +109,8 @@ class Measurement:
         # The rank at work in the mode `one`: where a progress thread carries, one of those that have it carry.
         self._worker = background[0] if background else 0
         carried = [target for target, way in self._gossip.ways.items() if way == "background"]
-        self._targets, self._carries = carried or list(self._gossip.outboxes), bool(carried)
+        self._targets = carried or list(self._gossip.outboxes)
+        self._carries = bool(carried)
         self._cases = self._make_cases(background=bool(background), with_gloo=with_gloo)
         self._steps = 0
         self._restore()
@@ -117,9 +118,12 @@ class Measurement:
             self._pack()
 
     def run(self, repeats: int, seconds: float) -> dict[str, Any] | None:
-        """Up to `repeats` rounds, fewer if they take over `seconds`, but three; None on ranks other than 0."""
+        """Time up to `repeats` rounds, and return their figures on rank 0. Collective.
+
+        If the rounds take over `seconds` there are fewer, but three at least.
+        """
         turns = [(case, mode) for case in self._cases for mode in case.modes]
-        mine: dict[tuple[str, str], list[Timing]] = {(case.name, mode): [] for case, mode in turns}
+        mine: dict[tuple[str, str], list[RoundTiming]] = {(case.name, mode): [] for case, mode in turns}
         end = time.monotonic() + seconds
         # The first round pays for pages and connections.
         for number in range(repeats + 1):
@@ -135,7 +139,8 @@ class Measurement:
 
     def free(self) -> None:
         """Free what is held."""
-        self._message, self._slots = None, []
+        self._message = None
+        self._slots = []
         self._progress_thread.free()
         self._gossip.free()
         self._window.free()
@@ -144,7 +149,8 @@ class Measurement:
         return self._comm.allgather(tuple(self._gossip.ways.values()))
 
     def _make_cases(self, *, background: bool, with_gloo: bool) -> list[TimedCall]:
-        copy, average = self._twice(self._copy), self._twice(self._average)
+        copy = self._twice(self._copy)
+        average = self._twice(self._average)
         cases = [TimedCall("memcpy", copy, self._copy), TimedCall("average", average, self._average)]
         if self._wire != "float32":
             cases.append(TimedCall("pack", self._twice(self._pack), self._pack))
@@ -162,7 +168,7 @@ class Measurement:
         return cases
 
     def _twice(self, call: Callable[[], object], before: Callable[[], object] | None = None) -> Callable[[], object]:
-        """What warms a case that can run twice."""
+        """Return a function that warms a case by running it once without the clock."""
 
         def warm() -> None:
             if before is not None:
@@ -172,8 +178,8 @@ class Measurement:
 
         return warm
 
-    def _time(self, case: TimedCall, mode: str) -> Timing | None:
-        """One round of a case; None on a rank that is not timed. Collective."""
+    def _time(self, case: TimedCall, mode: str) -> RoundTiming | None:
+        """Return one round of a case; None on a rank that is not timed. Collective."""
         if case.filled:
             self._gossip.post_and_mix(self._state, list(self._gossip.outboxes))
             self._drain()
@@ -185,7 +191,8 @@ class Measurement:
             if mode == "all":
                 self._comm.Barrier()
             preempted = _preemptions()
-            cpu, begin = time.process_time(), time.perf_counter()
+            cpu = time.process_time()
+            begin = time.perf_counter()
             case.call()
             wall_s = time.perf_counter() - begin
             preempted = _preemptions() - preempted
@@ -194,7 +201,7 @@ class Measurement:
                 # Until what comes from others has arrived too.
                 self._meet()
             if case.name != "delivery" or self._carries:
-                timing = Timing(wall_s, time.process_time() - cpu, preempted)
+                timing = RoundTiming(wall_s, time.process_time() - cpu, preempted)
         if mode == "one":
             self._meet()
         return timing
@@ -251,7 +258,7 @@ class Measurement:
                 raise TimeoutError(f"no answer while {self._watch.doing}")
             time.sleep(REST_S)
 
-    def _collect(self, own: dict[tuple[str, str], list[Timing]]) -> dict[str, Any] | None:
+    def _collect(self, own: dict[tuple[str, str], list[RoundTiming]]) -> dict[str, Any] | None:
         expected = self._steps * len(self._gossip.in_neighbours)
         answers = self._comm.gather((own, expected, self._gossip.counters.messages_mixed))
         ways = self._ways()
@@ -272,7 +279,7 @@ class Measurement:
         }
 
 
-def _summarise(ranks: list[list[Timing]]) -> dict[str, Any]:
+def _summarise(ranks: list[list[RoundTiming]]) -> dict[str, Any]:
     """Return the statistics over the rounds of one case. A round's cost is the mean over the ranks that were timed."""
     wall_s, cpu_s, preemptions = np.mean(ranks, axis=0).T
     first, median, third = np.percentile(wall_s, [25, 50, 75]).tolist()
@@ -287,5 +294,5 @@ def _summarise(ranks: list[list[Timing]]) -> dict[str, Any]:
 
 
 def _preemptions() -> int:
-    """Switches away from this thread that it did not ask for by waiting; those of sched_yield are among them."""
+    """Count the switches away from this thread that it did not ask for by waiting, sched_yield's included."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nivcsw

@@ -26,7 +26,7 @@ class Gloo:
     def __init__(self, comm: Intracomm, *, one_node: bool, start_s: float, call_s: float) -> None:
         self._store: Any = None
         failure = self._try(lambda: self._meet(comm, one_node, start_s))
-        # All ranks have the store, or none goes on: the ones with it would wait for the others.
+        # All ranks have the store, or none continues: the ones with it would wait for the others.
         self.failure = first_failure(comm, failure)
         if not self.failure:
             self.failure = first_failure(comm, self._try(lambda: self._join(comm, start_s, call_s)))
@@ -49,7 +49,8 @@ class Gloo:
     def _meet(self, comm: Intracomm, one_node: bool, start_s: float) -> None:
         """Start a store on a free port of rank 0, and connect the others to it."""
         limit = timedelta(seconds=start_s)
-        host, port = "", 0
+        host = ""
+        port = 0
         if comm.rank == 0:
             try:
                 if not (distributed.is_available() and distributed.is_gloo_available()):

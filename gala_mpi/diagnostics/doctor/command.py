@@ -295,12 +295,12 @@ def _end_all(comm: Intracomm, watch: Deadline) -> None:
 
 
 def failed(findings: Iterable[Finding]) -> bool:
-    """Whether there is a FAIL."""
+    """Return whether there is a FAIL."""
     return any(finding.status == FAIL for finding in findings)
 
 
 def as_json(findings: Iterable[Finding], nodes: Sequence[str]) -> str:
-    """One JSON list of {check, status, ranks, nodes, message, fix, values}; `nodes[r]` is the node of rank r."""
+    """Format the findings as a JSON list. `nodes[r]` is the node of rank r."""
     entries = []
     for finding in findings:
         where = sorted({nodes[rank] for rank in finding.ranks if rank < len(nodes)})
@@ -309,7 +309,7 @@ def as_json(findings: Iterable[Finding], nodes: Sequence[str]) -> str:
 
 
 def as_text(findings: Sequence[Finding], title: str) -> str:
-    """The findings by group, one line each, under `title`, and their number by status."""
+    """Format the findings by group, one line each, under `title`, and count them by status."""
     lines = [title]
     for group in dict.fromkeys(finding.check.partition(".")[0] for finding in findings):
         lines.append(group)

@@ -40,7 +40,7 @@ class ExchangeReport:
 
 
 def try_exchange(peers: Messenger, graph: Topology) -> tuple[list[Finding], bool]:
-    """The findings, on rank 0; and on all ranks whether MPI can still be used. Collective."""
+    """Run gossip over `graph`. Return the findings on rank 0, and whether MPI can still be used. Collective."""
     # Not at the top: that import starts MPI.
     from gala_mpi.gossip.gossip import Gossip
 
@@ -54,9 +54,9 @@ def try_exchange(peers: Messenger, graph: Topology) -> tuple[list[Finding], bool
         report = _run(gossip, peers)
     except RuntimeError as error:
         report = ExchangeReport(error=first_line(error.__cause__ or error))
-    found, valid = _collect(peers, report)
+    findings, valid = _collect(peers, report)
     if not valid:
-        return found, False
+        return findings, False
     peers.watch.doing = "closing the exchange"
     try:
         gossip.close(peers.watch.wait_limit_s())
@@ -90,25 +90,25 @@ def _run(gossip: Gossip, peers: Messenger) -> ExchangeReport:
 
 
 def _collect(peers: Messenger, mine: ExchangeReport) -> tuple[list[Finding], bool]:
-    """Rank 0's findings on the reports of all, and whether all are good."""
+    """Judge all ranks' reports on rank 0, and return its findings and whether all is well. Collective."""
     reports = peers.gather(mine, Tag.EXCHANGE_REPORT, peers.watch.left_s() / 2)
-    found = judge({rank: report for rank, report in enumerate(reports) if report is not None})
+    findings = judge({rank: report for rank, report in enumerate(reports) if report is not None})
     valid: bool = peers.broadcast(
-        not peers.silent and all(finding.status == OK for finding in found), Tag.EXCHANGE_VALID
+        not peers.silent and all(finding.status == OK for finding in findings), Tag.EXCHANGE_VALID
     )
-    return [finding for finding in found if valid or finding.status != OK], valid
+    return [finding for finding in findings if valid or finding.status != OK], valid
 
 
 def judge(reports: Mapping[int, ExchangeReport]) -> list[Finding]:
-    """Findings from the report of each rank. A rank that is stuck or has failed accounts for its edges."""
-    found = []
+    """Return the findings from each rank's report. A rank that is stuck or has failed accounts for its edges."""
+    findings = []
     for rank, report in reports.items():
         if report.stuck:
             message = "the progress thread is stuck in an MPI call"
-            found.append(Finding("mpi.progress", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
+            findings.append(Finding("mpi.progress", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
         elif report.error:
             message = f"the exchange failed: {report.error}"
-            found.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
+            findings.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, {}, (rank,)))
     working = {rank for rank, report in reports.items() if not (report.stuck or report.error)}
     counts = {(source, rank): count for rank, report in reports.items() for source, count in report.mixed.items()}
     starved = sorted(edge for edge, count in counts.items() if count < MESSAGES and working.issuperset(edge))
@@ -116,5 +116,5 @@ def judge(reports: Mapping[int, ExchangeReport]) -> list[Finding]:
     if starved:
         named = ", ".join(f"{source} -> {target}" for source, target in starved[:8])
         message = f"gossip mixed fewer than {MESSAGES} messages on {len(starved)} of {len(counts)} edges: {named}"
-        found.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, values))
-    return found or [Finding("links.exchange", OK, f"gossip mixed messages on all {len(counts)} edges", "", values)]
+        findings.append(Finding("links.exchange", FAIL, message, ANOTHER_TRANSPORT, values))
+    return findings or [Finding("links.exchange", OK, f"gossip mixed messages on all {len(counts)} edges", "", values)]

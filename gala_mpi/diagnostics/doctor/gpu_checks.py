@@ -1,4 +1,4 @@
-"""GPUs of a node, and how messages go between them. torch is imported only where a GPU is."""
+"""The doctor's checks of a node's GPUs, and of how messages go between them. They import torch only where a GPU is."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MPS = "nvidia-cuda-mps-control"
 
 
 def check_gpus(ranks: tuple[int, ...]) -> list[Finding]:
-    """What the GPUs of this node mean for its `ranks`. Local; takes seconds where there is a GPU."""
+    """Judge the GPUs of this node for its `ranks`. That takes seconds where there is a GPU."""
     present = gpus_present(Path("/dev"))
     usable = torch_devices() if present else 0
     # This rank's GPU alone: in exclusive mode a context on another would lock out the rank that it belongs to.
@@ -40,13 +40,13 @@ def check_gpus(ranks: tuple[int, ...]) -> list[Finding]:
 
 
 def gpus_present(dev: Path) -> int:
-    """GPUs by their device files, whatever torch can do with them."""
+    """Return GPUs by their device files, whatever torch can do with them."""
     nvidia = [path for path in dev.glob("nvidia[0-9]*") if path.name[6:].isdigit()]
     return len(nvidia) or int((dev / "kfd").exists()) or int((dev / "dxg").exists())
 
 
 def torch_devices() -> int | None:
-    """GPUs that torch can use; None without torch."""
+    """Return GPUs that torch can use; None without torch."""
     if find_spec("torch") is None:
         return None
     import torch
@@ -55,7 +55,7 @@ def torch_devices() -> int | None:
 
 
 def mps_runs() -> bool:
-    """Whether NVIDIA's MPS runs where CUDA looks for it: by it ranks use a GPU at the same time."""
+    """Return whether NVIDIA's MPS runs where CUDA looks for it: by it ranks use a GPU at the same time."""
     folder = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
     # A daemon that was killed leaves its files.
     with contextlib.suppress(OSError):
@@ -66,7 +66,7 @@ def mps_runs() -> bool:
 
 
 def judge_gpus(present: int, usable: int | None, ranks: tuple[int, ...]) -> list[Finding]:
-    """Findings on `present` GPUs, of which torch can use `usable` in the first rank of the node."""
+    """Judge a node that has `present` GPUs, of which torch can use `usable` in the node's first rank."""
     values = {"present": present, "usable": usable}
     if not present:
         return [Finding("gpu.devices", OK, "no GPU: policies run on the CPU", "", values, ranks)]
@@ -81,7 +81,7 @@ def judge_gpus(present: int, usable: int | None, ranks: tuple[int, ...]) -> list
 
 
 def check_gpu_sharing(gpus: Sequence[str]) -> list[Finding]:
-    """WARN if ranks take turns on a GPU; `gpus` has the name of each rank's: empty for none, or where MPS shares it."""
+    """Warn if ranks take turns on a GPU. `gpus` names each rank's, or is empty for none or where MPS shares it."""
     users = Counter(gpus)
     ranks = tuple(rank for rank, gpu in enumerate(gpus) if gpu and users[gpu] > 1)
     if not ranks:
@@ -92,7 +92,7 @@ def check_gpu_sharing(gpus: Sequence[str]) -> list[Finding]:
 
 
 def assigned_gpu(local_rank: int) -> Device | None:
-    """The GPU that training gives to the rank of that number on its node, if there is one of NVIDIA's."""
+    """Return the GPU that training gives to the rank of that number on its node, if there is one of NVIDIA's."""
     if not gpus_present(Path("/dev")) or not (usable := torch_devices()):
         return None
     import torch
@@ -105,7 +105,7 @@ def assigned_gpu(local_rank: int) -> Device | None:
 
 
 def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
-    """The same, if it can be used; and what is to be said of the rank if not."""
+    """Return the rank's GPU if it can be used, and the phrase that describes the rank if it cannot."""
     try:
         return assigned_gpu(local_rank), "has no NVIDIA GPU"
     except RuntimeError as error:
@@ -114,10 +114,10 @@ def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
 
 
 def try_gpu_links(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[str, dict[int, str]]:
-    """What a rank finds of its GPU: the name for `check_gpu_sharing`, and why messages to each out-neighbour do not go
-    from there to another's; empty where they do. Collective.
+    """Try a copy to each out-neighbour's GPU, as training does. Collective.
 
-    Found as training finds it: by a copy.
+    Returns the GPU's name for `check_gpu_sharing`, and for each out-neighbour why messages do not go from GPU to GPU,
+    or an empty string where they do.
     """
     from gala_mpi.gossip.cuda.device_slots import DeviceSlots
     from gala_mpi.gossip.transport.mailboxes import Mailboxes
@@ -128,29 +128,31 @@ def try_gpu_links(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[st
     device, lacks = gpu_or_lack(local_rank)
     doubt = put_probe.doubt(comm) or ("" if device else f"this rank {lacks}")
     elsewhere = f"{ELSEWHERE}, and {doubt}" if doubt else BY_MPI
-    slots = DeviceSlots(comm, progress_thread, mailboxes, TRIED_BYTES, device, lacks)
-    found = {t: "" if t in slots.targets else slots.refusals.get(t, elsewhere) for t in mailboxes.outboxes}
+    slots = DeviceSlots(comm, progress_thread, mailboxes, TRIED_BYTES, device, lacks=lacks)
+    reasons = {t: "" if t in slots.targets else slots.refusals.get(t, elsewhere) for t in mailboxes.outboxes}
     name = "" if device is None or mps_runs() else device.name()
     for part in (progress_thread, mailboxes, slots):
         part.free()
-    return name, found
+    return name, reasons
 
 
 def judge_gpu_links(refused: Mapping[int, Mapping[int, str]]) -> list[Finding]:
-    """One finding for all links that go the same way for the same reason; `refused` has `try_gpu_links` of each
-    rank."""
+    """Return one finding for all links that go the same way for the same reason.
+
+    `refused` has, for each rank, the reasons that `try_gpu_links` gave.
+    """
     links: dict[str, list[tuple[int, int]]] = {}
     for origin, targets in refused.items():
         for target, reason in targets.items():
             links.setdefault(reason, []).append((origin, target))
     findings = []
-    for reason, found in sorted(links.items()):
+    for reason, edges in sorted(links.items()):
         way = "can go from GPU to GPU, with --delivery device"
         if reason == BY_MPI:
             way = f"can go from the GPU straight to another node, with --delivery device: {reason}"
         elif reason:
-            named = ", ".join(f"{origin} -> {target}" for origin, target in found[:4])
+            named = ", ".join(f"{origin} -> {target}" for origin, target in edges[:4])
             way = f"can only go through host memory ({named}): {reason}"
-        ranks = tuple(sorted({origin for origin, _ in found}))
-        findings.append(Finding("gpu.links", OK, f"{len(found)} link(s) {way}", "", {"links": found}, ranks))
+        ranks = tuple(sorted({origin for origin, _ in edges}))
+        findings.append(Finding("gpu.links", OK, f"{len(edges)} link(s) {way}", "", {"links": edges}, ranks))
     return findings

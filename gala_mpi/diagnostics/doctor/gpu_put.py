@@ -50,22 +50,31 @@ class NextNode:
         standbys = Standbys(leaders)
         self._targets: dict[int, int] = {}
         for leader in set(leaders):
-            there = next(standbys.lines_after(leader))
-            self._targets |= {rank: there[number % len(there)] for number, rank in enumerate(standbys.line_of(leader))}
+            there = next(standbys.successions_after(leader))
+            self._targets |= {
+                rank: there[number % len(there)] for number, rank in enumerate(standbys.succession(leader))
+            }
 
     def in_neighbours(self, rank: int) -> list[int]:
-        """Ranks that send to `rank`, ascending."""
+        """Return ranks that send to `rank`, ascending."""
         return sorted(source for source, target in self._targets.items() if target == rank)
 
     def out_neighbours(self, rank: int) -> list[int]:
-        """The rank that it sends to."""
+        """Return the rank that it sends to."""
         return [self._targets[rank]]
 
 
 def probe(comm: Intracomm, record: Path, nbytes: int, watch: Deadline) -> Finding:
-    """Try messages of up to `nbytes`, and write the `record` if all arrive. Collective; all ranks get the finding.
+    """Send messages from GPU memory, and return the finding on all ranks. Collective.
 
-    Raises UsageError, on all ranks, if the record is there already or cannot be written.
+    Args:
+        comm: All ranks of the job.
+        record: The new file that is written if all messages arrive.
+        nbytes: The size of the largest message.
+        watch: The command's deadline.
+
+    Raises:
+        UsageError: On all ranks, if the record exists or cannot be written.
     """
     on_first_rank(comm, lambda: _check(record))
     # A crash is one of the answers.
@@ -91,7 +100,7 @@ def _write(record: Path, text: str) -> None:
 
 
 def _failure(comm: Intracomm, largest_bytes: int, watch: Deadline) -> str:
-    """What went wrong on some rank; empty if nothing did. Collective."""
+    """Return what went wrong on some rank; empty if nothing did. Collective."""
     progress_thread = ProgressThread(comm)
     device, lacks = gpu_or_lack(progress_thread.node_rank(comm.rank))
     failure = first_failure(comm, f"rank {comm.rank} {lacks}" if device is None else "")

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from gala_mpi.mpi.window import Window
 
 # In a window: a control word, and on the next page the payload.
-WORD_AT, PAYLOAD_AT = 0, 4096
+WORD_AT = 0
+PAYLOAD_AT = 4096
 # The network of the published method, in float32: 1.68 M parameters.
 PAYLOAD_BYTES = 6_720_000
 REPEATS = 5
@@ -82,7 +83,7 @@ class Link:
 
 
 def plan_rounds(edges: Iterable[Edge], nodes: Sequence[str]) -> list[list[Edge]]:
-    """The edges in rounds, each of which has at most one edge at any node."""
+    """Divide the edges into rounds, each of which has at most one edge at any node."""
     rounds: list[list[Edge]] = []
     # For each node, the rounds in which it is busy, as the bits of a number.
     busy = dict.fromkeys(nodes, 0)
@@ -107,7 +108,7 @@ class Measured:
 
 
 def no_room(findings: Iterable[Finding], edges: Iterable[Edge], nodes: Sequence[str]) -> str:
-    """Why the windows to measure these links cannot be made, by the findings on /dev/shm; empty if they can.
+    """Return why the windows to measure these links cannot be made, by the findings on /dev/shm; empty if they can.
 
     Touching a page of a window for which there is no room ends the process.
     """
@@ -122,9 +123,9 @@ def no_room(findings: Iterable[Finding], edges: Iterable[Edge], nodes: Sequence[
 
 
 def measure(peers: Messenger, rounds: Sequence[Sequence[Edge]], threaded: bool) -> Measured:
-    """The links that begin at this rank, round after round. Collective.
+    """Measure the links that begin at this rank, round after round. Collective.
 
-    Without threads in MPI a link that does not answer can be ended by the watch only.
+    Without threads in MPI, only the command's deadline can end a link that does not answer.
     """
     rank = peers.comm.rank
     links: list[Link] = []
@@ -136,8 +137,8 @@ def measure(peers: Messenger, rounds: Sequence[Sequence[Edge]], threaded: bool) 
     except RuntimeError as error:
         return Measured(links, True, str(error))
     for number, edges in enumerate(rounds):
-        said = ", ".join(f"{origin} -> {target}" for origin, target in edges[:3])
-        peers.watch.doing = f"measuring the links {said} (round {number + 1} of {len(rounds)})"
+        names = ", ".join(f"{origin} -> {target}" for origin, target in edges[:3])
+        peers.watch.doing = f"measuring the links {names} (round {number + 1} of {len(rounds)})"
         wait_limit_s = peers.watch.wait_limit_s()
         for origin, target in edges:
             if rank == origin:
@@ -168,11 +169,11 @@ class _Windows:
         node.Free()
 
     def shared(self, origin: int, target: int) -> bool:
-        """Whether the two ranks share memory, by the library's own word."""
+        """Return whether the two ranks share memory, by the library's own word."""
         return self._leaders[origin] == self._leaders[target]
 
     def towards(self, origin: int, target: int) -> tuple[Window, int]:
-        """The window of a link, and the number that the target has there."""
+        """Return the window of a link, and the number that the target has there."""
         if not self.shared(origin, target):
             return self._of_all, target
         return self._of_node, self._leaders[:target].count(self._leaders[target])
@@ -219,7 +220,8 @@ def _probe(peers: Messenger, windows: _Windows, target: int, wait_limit_s: float
 
 
 def _timings(peers: Messenger, windows: _Windows, target: int) -> Link:
-    payload, origin = np.ones(PAYLOAD_BYTES, np.uint8), peers.comm.rank
+    payload = np.ones(PAYLOAD_BYTES, np.uint8)
+    origin = peers.comm.rank
     window, number = windows.towards(origin, target)
 
     def put() -> float:
@@ -246,15 +248,16 @@ def _timings(peers: Messenger, windows: _Windows, target: int) -> Link:
 
 
 def _repeat(timed: Callable[[], float], times: int) -> list[float]:
-    """Up to `times` timings, fewer if they take long."""
-    end, found = time.monotonic() + MEASURE_FOR_S, [timed()]
-    while len(found) < times and time.monotonic() < end:
-        found.append(timed())
-    return found
+    """Return up to `times` timings, or fewer if they take long."""
+    end = time.monotonic() + MEASURE_FOR_S
+    timings = [timed()]
+    while len(timings) < times and time.monotonic() < end:
+        timings.append(timed())
+    return timings
 
 
 def clock_offset(peers: Messenger, other: int) -> tuple[float, float] | None:
-    """Seconds by which the clock of rank `other` is ahead of rank 0's, and the error bound; None: no answer.
+    """Return seconds by which the clock of rank `other` is ahead of rank 0's, and the error bound; None: no answer.
 
     The shortest of some round trips bounds the error by half of it (Cristian, Probabilistic clock
     synchronization, 1989). For rank 0, while the other is in `answer_clock`.
@@ -272,7 +275,7 @@ def clock_offset(peers: Messenger, other: int) -> tuple[float, float] | None:
 
 
 def answer_clock(peers: Messenger) -> None:
-    """Tell rank 0 the time, until it has asked often enough."""
+    """Send rank 0 the time, until it has asked often enough."""
     while True:
         came, continues = peers.receive(0, Tag.CLOCK, peers.watch.left_s(), spin=False)
         if not came or not continues:
@@ -281,7 +284,7 @@ def answer_clock(peers: Messenger) -> None:
 
 
 def estimate_offset(trips: Sequence[tuple[float, float, float]]) -> tuple[float, float]:
-    """Offset and error bound from (sent, the other's time, received), by the shortest trip."""
+    """Return offset and error bound from (sent, the other's time, received), by the shortest trip."""
     begin, remote, end = min(trips, key=lambda trip: trip[2] - trip[0])
     return remote - (begin + end) / 2, (end - begin) / 2
 
@@ -289,32 +292,38 @@ def estimate_offset(trips: Sequence[tuple[float, float, float]]) -> tuple[float,
 def judge_links(
     measured: Sequence[Link], nodes: Sequence[str], threads: bool, library: str, environ: Mapping[str, str]
 ) -> list[Finding]:
-    """One finding for all links of the same path, behaviour and status. `nodes[r]` is the node of rank r."""
+    """Return one finding for all links of the same path, behaviour and status.
+
+    Args:
+        measured: The links.
+        nodes: The node of each rank.
+        threads: Whether MPI grants MPI_THREAD_MULTIPLE.
+        library: The MPI library's version string.
+        environ: The environment variables.
+    """
     groups: dict[tuple[Any, ...], list[Link]] = {}
     for link in measured:
         same = nodes[link.origin] == nodes[link.target]
         key = (same, link.shared, link.failure, link.needs_progress, link.put_s > SLOW_PUT_S)
         groups.setdefault(key, []).append(link)
     findings = []
-    for (same, _, failure, needs, slow), group in groups.items():
-        status, fix = _judge(same, failure, needs, slow, threads, library, environ)
+    for (same, *_), group in groups.items():
+        status, fix = _judge(group[0], same, threads, library, environ)
         findings.append(_finding(group, same, status, fix))
     return findings
 
 
-def _judge(
-    same: bool, failure: str, needs: bool, slow: bool, threads: bool, library: str, environ: Mapping[str, str]
-) -> tuple[str, str]:
-    """Status and fix of a group of links."""
+def _judge(link: Link, same: bool, threads: bool, library: str, environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the status and the fix of a group of links, of which `link` is one."""
     network = NETWORK.get(family(library), "name the network interface that joins the nodes to the MPI library")
-    if failure:
+    if link.failure:
         local = "check with ps that the target is running, and is not stopped"
         return FAIL, local if same else f"{local}; name the interface that joins the nodes: {network}"
-    if needs and same and environ.get("MPIR_CVAR_NOLOCAL"):
+    if link.needs_progress and same and environ.get("MPIR_CVAR_NOLOCAL"):
         return WARN, "unset MPIR_CVAR_NOLOCAL"
-    if needs and not threads:
+    if link.needs_progress and not threads:
         return WARN, "an MPI that grants MPI_THREAD_MULTIPLE (see mpi.threads)"
-    if slow:
+    if link.put_s > SLOW_PUT_S:
         return WARN, "--wire bfloat16 halves a message" + ("" if same else f"; a faster network: {network}")
     return OK, ""
 
@@ -342,27 +351,29 @@ def _finding(group: Sequence[Link], same: bool, status: str, fix: str) -> Findin
 
 
 def _span(numbers: Sequence[float]) -> str:
-    low, high = f"{min(numbers):,.3g}", f"{max(numbers):,.3g}"
+    low = f"{min(numbers):,.3g}"
+    high = f"{max(numbers):,.3g}"
     low, high = (f"{float(text.replace(',', '')):,g}" for text in (low, high))
     return low if low == high else f"{low} to {high}"
 
 
 def _values(group: Sequence[Link], same: bool) -> dict[str, Any]:
-    found = []
+    entries = []
     for link in group:
         entry: dict[str, Any] = {"origin": link.origin, "target": link.target, "same_node": same}
         entry["shared_memory"] = link.shared
         if not link.failure:
             entry["put_mb_per_s"] = round(link.put_mb_per_s, 1)
             entry["fetch_and_op_us"] = round(link.atomic_s * 1e6, 2)
-            entry["silent_put_s"], entry["silence_s"] = round(link.silent_s, 4), link.silence_s
+            entry["silent_put_s"] = round(link.silent_s, 4)
+            entry["silence_s"] = link.silence_s
             entry["needs_progress"] = link.needs_progress
-        found.append(entry)
-    return {"links": found}
+        entries.append(entry)
+    return {"links": entries}
 
 
 def report_unmeasured(edges: Sequence[Edge], reason: str, fix: str) -> list[Finding]:
-    """Links of which nothing is known."""
+    """Warn of links of which nothing is known."""
     if not edges:
         return []
     ranks = tuple(sorted({origin for origin, _ in edges}))
@@ -371,11 +382,12 @@ def report_unmeasured(edges: Sequence[Edge], reason: str, fix: str) -> list[Find
 
 
 def judge_clocks(offsets: Mapping[str, tuple[float, float] | None]) -> list[Finding]:
-    """Whether the clocks of the nodes agree with rank 0's; by node the offset and its error bound in seconds."""
+    """Judge the nodes' clocks by their offsets from rank 0's and their error bounds, in seconds."""
     if not offsets:
         return [Finding("clocks.offset", OK, "one node, one clock")]
-    findings, apart = [], {node: found for node, found in offsets.items() if found is not None}
-    within = {node: found for node, found in apart.items() if abs(found[0]) - found[1] <= CLOCKS_WITHIN_S}
+    findings = []
+    apart = {node: offset for node, offset in offsets.items() if offset is not None}
+    within = {node: offset for node, offset in apart.items() if abs(offset[0]) - offset[1] <= CLOCKS_WITHIN_S}
     fix = "start the time service there (systemctl start chronyd), or ignore message ages between these nodes"
     for node, (offset_s, error_s) in apart.items():
         if node not in within:
@@ -384,7 +396,7 @@ def judge_clocks(offsets: Mapping[str, tuple[float, float] | None]) -> list[Find
             findings.append(Finding("clocks.offset", WARN, message, fix, values))
     if within:
         worst = max(abs(offset_s) for offset_s, _ in within.values())
-        values = {"offsets_s": {node: round(found[0], 6) for node, found in within.items()}}
+        values = {"offsets_s": {node: round(offset[0], 6) for node, offset in within.items()}}
         message = f"{len(within)} other node(s) within {worst * 1e3:.2g} ms of rank 0's clock"
         findings.append(Finding("clocks.offset", OK, message, "", values))
     return findings

@@ -84,21 +84,22 @@ def check_ranks(ranks: Sequence[RankInfo]) -> list[Finding]:
     ]
 
 
-def check_launch(found: Launch, nodes: list[str], library: str) -> list[Finding]:
-    """How many ranks there are on how many nodes, or that they are singletons. `nodes[r]` is the node of rank r."""
-    apart = singletons(found, len(nodes), library)
+def check_launch(launched: Launch, nodes: list[str], library: str) -> list[Finding]:
+    """Report how many ranks there are on how many nodes, or fail if they are separate runs."""
+    apart = singletons(launched, len(nodes), library)
     if apart:
         return apart
     per_node = [nodes.count(node) for node in dict.fromkeys(nodes)]
-    fewest, most = min(per_node), max(per_node)
+    fewest = min(per_node)
+    most = max(per_node)
     spread = f"{most}" if fewest == most else f"{fewest} to {most}"
-    by = f", started by {found.launcher}" if found.launcher else ", without a launcher"
+    by = f", started by {launched.launcher}" if launched.launcher else ", without a launcher"
     message = f"{len(nodes)} rank(s) on {len(per_node)} node(s), {spread} a node{by}"
     return [Finding("ranks.launch", OK, message, "", {"size": len(nodes), "ranks_per_node": per_node})]
 
 
 def check_lost_ranks(nodes: int, library: str, environ: Mapping[str, str]) -> list[Finding]:
-    """WARN if this library ends ranks with those of other nodes that die; docs/compatibility.md has what was seen."""
+    """Warn if this library ends a rank when one on another node dies, as docs/compatibility.md describes."""
     if nodes == 1 or not netmod(library, environ).startswith("ucx"):
         return []
     fix = "export MPIR_CVAR_CH4_NETMOD=ofi" if "ofi" in netmods(library) else "an MPICH built with ch4:ofi"
@@ -107,7 +108,7 @@ def check_lost_ranks(nodes: int, library: str, environ: Mapping[str, str]) -> li
 
 
 def check_signals(library: str, environ: Mapping[str, str]) -> list[Finding]:
-    """WARN if the launcher passes no signal on to the ranks: Intel's mpirun, a script that waits for mpiexec.hydra."""
+    """Warn if the launcher is Intel's mpirun, a script that passes no signal on to the ranks."""
     if family(library) != "intel" or not environ.get("I_MPI_MPIRUN"):
         return []
     message = "Intel's mpirun exits on SIGTERM or SIGUSR1 without forwarding it: the ranks keep training"
@@ -115,7 +116,7 @@ def check_signals(library: str, environ: Mapping[str, str]) -> list[Finding]:
 
 
 def check_threads(places: Sequence[Placed]) -> list[Finding]:
-    """Whether OMP_NUM_THREADS asks for more threads than a rank has cores."""
+    """Warn if OMP_NUM_THREADS asks for more threads than a rank has cores."""
     findings = []
     for ranks in by_node(places):
         here = [places[rank] for rank in ranks]
@@ -129,16 +130,16 @@ def _threads(rank: int, omp: str, share: int) -> Finding:
     if asked.isdigit() and int(asked) > share:
         message = f"OMP_NUM_THREADS={asked}, but the rank has {share} core(s)"
         return Finding("cores.threads", WARN, message, f"export OMP_NUM_THREADS={share}", values, (rank,))
-    said = f"OMP_NUM_THREADS={omp}" if omp else "OMP_NUM_THREADS is not set"
-    taken = int(asked) if asked.isdigit() and int(asked) else share
-    return Finding("cores.threads", OK, f"{said}; training takes {taken} thread(s) a rank", "", values, (rank,))
+    setting = f"OMP_NUM_THREADS={omp}" if omp else "OMP_NUM_THREADS is not set"
+    threads = int(asked) if asked.isdigit() and int(asked) else share
+    return Finding("cores.threads", OK, f"{setting}; training takes {threads} thread(s) a rank", "", values, (rank,))
 
 
-def check_versions(found: Sequence[dict[str, str]]) -> list[Finding]:
-    """Versions on all ranks, which must not differ."""
-    same = all(versions == found[0] for versions in found)
+def check_versions(by_rank: Sequence[dict[str, str]]) -> list[Finding]:
+    """Warn if packages are missing, or if their versions differ between ranks."""
+    same = all(versions == by_rank[0] for versions in by_rank)
     findings = []
-    for rank, mine in enumerate(found):
+    for rank, mine in enumerate(by_rank):
         missing = [name for name in PACKAGES if name not in mine]
         message = ", ".join(f"{name} {version}" for name, version in mine.items())
         where = () if same else (rank,)
@@ -154,15 +155,15 @@ def check_versions(found: Sequence[dict[str, str]]) -> list[Finding]:
 
 
 def check_kernels(ranks: tuple[int, ...]) -> Finding:
-    """The outcome of the numeric self-check, for the `ranks` of this node. Local."""
+    """Run the numeric self-check of the C kernels, for the `ranks` of this node."""
     wrong = wrong_kernels()
     status, fix = (FAIL, REBUILD) if wrong else (OK, "")
     values = {"compiler": _native.COMPILER, "instruction_set": _native.INSTRUCTION_SET, "wrong": wrong}
     return Finding("versions.kernels", status, describe(wrong), fix, values, ranks)
 
 
-def check_leftovers(found: Room | None, ranks: tuple[int, ...], place: Path = SHARED_MEMORY) -> list[Finding]:
-    """What killed runs have left in shared memory, and whose it is; nothing if there is none."""
+def check_leftovers(space: Room | None, ranks: tuple[int, ...], place: Path = SHARED_MEMORY) -> list[Finding]:
+    """Report what killed runs have left in shared memory, and whose it is."""
     owners: dict[str, list[int]] = {}
     for path, nbytes in _unmapped_segments(place):
         owners.setdefault(file_owner(path), []).append(nbytes)
@@ -171,7 +172,7 @@ def check_leftovers(found: Room | None, ranks: tuple[int, ...], place: Path = SH
     total = sum(map(sum, owners.values()))
     whose = ", ".join(f"{len(sizes)} of {owner}" for owner, sizes in sorted(owners.items()))
     message = f"killed runs have left {in_units(total)} in {place} ({whose})"
-    much = found is None or total > LEFTOVER_SHARE * found.total
+    much = space is None or total > LEFTOVER_SHARE * space.total
     fix = (
         f"as their owner, with no run on this node: rm {' '.join(f'{place}/{name}*' for name in SEGMENT_PREFIXES)}"
         if much
@@ -182,7 +183,7 @@ def check_leftovers(found: Room | None, ranks: tuple[int, ...], place: Path = SH
 
 
 def _unmapped_segments(place: Path) -> list[tuple[Path, int]]:
-    """MPI's files in a folder that no process has mapped, and their sizes, as far as that can be seen."""
+    """Return MPI's files in a folder that no process has mapped, with their sizes, as far as that can be seen."""
     # psutil reads smaps for this, which takes ten times as long.
     hidden = set()
     mapped = set()
@@ -197,16 +198,16 @@ def _unmapped_segments(place: Path) -> list[tuple[Path, int]]:
                     hidden.add(process.stat().st_uid)
         except OSError:
             continue  # it has ended meanwhile
-    found = []
+    segments = []
     for path in place.glob("*"):
         with contextlib.suppress(OSError):
             if path.name.startswith(SEGMENT_PREFIXES) and str(path) not in mapped and path.stat().st_uid not in hidden:
-                found.append((path, path.stat().st_blocks * 512))
-    return found
+                segments.append((path, path.stat().st_blocks * 512))
+    return segments
 
 
 def _nearest_existing(out: Path) -> Path:
-    """The nearest path at or above `out` that exists: where a run's folder would be made. Local."""
+    """Return the nearest path at or above `out` that exists: where a run's folder would be made."""
     path = out.absolute()
     while not os.path.lexists(path) and path != path.parent:
         path = path.parent
@@ -247,7 +248,7 @@ def check_shared_output(probe: str, out: Path, ranks: tuple[int, ...]) -> Findin
 
 
 def check_hdf5(out: Path, ranks: tuple[int, ...]) -> Finding:
-    """Whether a file can be written there and followed while it is written, as the recorder does. Local."""
+    """Check that a file can be written in `out`, and read while it is written, as metrics are."""
     # Not at the top: it takes long to import, and the deadline has not begun.
     import h5py
 

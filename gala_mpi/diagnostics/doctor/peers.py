@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm, Request
 
 LONGEST_WAIT_S = 20.0
-# Rank 0 speaks first; the others only if it cannot.
+# Rank 0 reports first; the others only if it cannot.
 GRACE_S = 2.0
 STARTING = "starting MPI"
 STARTS_WITHIN_S = 10.0
@@ -87,11 +87,11 @@ class Deadline:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def left_s(self) -> float:
-        """Seconds to the deadline."""
+        """Return seconds to the deadline."""
         return max(self._end - time.monotonic(), 0.0)
 
     def wait_limit_s(self) -> float:
-        """Seconds to wait for one answer, so that there is time left to say that it did not come."""
+        """Return seconds to wait for one answer, so that there is time left to say that it did not come."""
         return min(LONGEST_WAIT_S, self.left_s() / 4)
 
     def _watch(self) -> None:
@@ -100,17 +100,18 @@ class Deadline:
         # Open MPI's launcher may never end if this rank ends while others connect. Once MPI has begun to start, this
         # thread runs only when it is done.
         wait_until(lambda: self.doing != STARTING, STARTS_WITHIN_S)
-        # Rank 0 speaks first, however long the start took.
+        # Rank 0 reports first, however long the start took.
         time.sleep(self._grace_s)
         output.complain(f"{self._name}: error: {late}")
         _native.exit_rank(EXIT_ERROR)
 
 
 class Messenger:
-    """Messages of Python objects between rank 0 and the others; `silent` are those that did not answer rank 0."""
+    """Messages of Python objects between rank 0 and the others. `silent` has the ranks that did not answer rank 0."""
 
     def __init__(self, comm: Intracomm, watch: Deadline) -> None:
-        self.comm, self.watch = comm, watch
+        self.comm = comm
+        self.watch = watch
         self.silent: set[int] = set()
         self._unsent: list[Request] = []
 
@@ -122,19 +123,26 @@ class Messenger:
             self._unsent.append(request)
 
     def receive(self, source: int, tag: Tag, timeout_s: float, spin: bool = False) -> tuple[bool, Any]:
-        """Whether a message came in time, and what it holds. `spin`: enter MPI all the time, without a sleep."""
-        found: list[Any] = []
+        """Return whether a message came in time, and what it holds.
+
+        Args:
+            source: The sending rank.
+            tag: The stage that the message belongs to.
+            timeout_s: How long to wait.
+            spin: Whether to enter MPI all the time, without a sleep.
+        """
+        probed: list[Any] = []
 
         def look() -> bool:
-            found[:] = [self.comm.improbe(source, tag)]
-            return found[0] is not None
+            probed[:] = [self.comm.improbe(source, tag)]
+            return probed[0] is not None
 
         if not (_spin_until(look, timeout_s) if spin else wait_until(look, timeout_s)):
             return False, None
-        return True, found[0].recv()
+        return True, probed[0].recv()
 
     def gather(self, value: object, tag: Tag, timeout_s: float) -> list[Any]:
-        """On rank 0 the values of all ranks, None for those that do not answer; elsewhere an empty list."""
+        """Return on rank 0 the values of all ranks, with None for those that do not answer. Elsewhere return []."""
         if self.comm.rank:
             self.send(value, 0, tag)
             return []
@@ -149,7 +157,7 @@ class Messenger:
         return values
 
     def broadcast(self, value: Any, tag: Tag) -> Any:
-        """What rank 0 gives as `value`, on all ranks. Others wait for it until the end of the watch."""
+        """Return rank 0's `value` on all ranks. The others wait for it until the command's deadline."""
         if self.comm.rank:
             came, value = self.receive(0, tag, self.watch.left_s() + 2 * GRACE_S)
             if not came:

@@ -1,6 +1,6 @@
 """What a topology looks like, costs and mixes like, before a run: gala-mpi topology ring --size 8
 
-Prints the measures and a drawing in text, or JSON, and writes an image where asked to. Local, without MPI.
+Prints the measures and a drawing in text, or JSON, and writes an image where asked to. It needs no MPI.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ MOST_RANKS = 4096
 # The complete graph over 2,048 ranks: 140 MB of JSON.
 MOST_JSON_EDGES = 2**22
 # What fits the width of a terminal; the picture shows a rank's targets in one character each.
-PICTURED_RANKS, LISTED_NEIGHBOURS = 40, 8
+PICTURED_RANKS = 40
+LISTED_NEIGHBOURS = 8
 PICTURE = "in the picture: \\ the rank itself, o a rank it sends to, X one on another node"
 
 
@@ -91,7 +92,7 @@ def run(options: TopologyOptions) -> int:
 
 
 def as_json(topology: Topology, measures: GraphMeasures) -> str:
-    """The measures and all edges with their weights, in one line."""
+    """Format the measures and all edges with their weights as one line of JSON."""
     edge_list = [
         [source, target, weight, *([turn + 1] if topology.rotating else [])]
         for target in range(topology.size)
@@ -102,9 +103,16 @@ def as_json(topology: Topology, measures: GraphMeasures) -> str:
 
 
 def as_text(asked: str, topology: Topology, nodes: list[str], measures: GraphMeasures) -> str:
-    """The measures, and a table of the ranks with a picture of the adjacency matrix; `asked` is the name given."""
-    said = io.StringIO()
-    console = Console(file=said, width=max(80, shutil.get_terminal_size().columns))
+    """Format the measures, and a table of the ranks with a picture of the adjacency matrix.
+
+    Args:
+        asked: The name that the user gave.
+        topology: The graph.
+        nodes: The node of each rank.
+        measures: The graph's measures.
+    """
+    text = io.StringIO()
+    console = Console(file=text, width=max(80, shutil.get_terminal_size().columns))
     console.print(_title(measures) + (f" ({asked})" if asked != topology.name else ""), highlight=False, markup=False)
     warning = warning_of(topology)
     if warning is not None:
@@ -117,7 +125,7 @@ def as_text(asked: str, topology: Topology, nodes: list[str], measures: GraphMea
         )
     else:
         console.print(PICTURE, markup=False, highlight=False)
-    return "\n".join(line.rstrip() for line in said.getvalue().rstrip().splitlines())
+    return "\n".join(line.rstrip() for line in text.getvalue().rstrip().splitlines())
 
 
 def _title(measures: GraphMeasures) -> str:
@@ -168,8 +176,8 @@ def _ranks(topology: Topology, nodes: list[str], measures: GraphMeasures) -> Tab
         ("in", uneven),
         ("out", uneven),
     )
-    shown = [title for title, wanted in columns if wanted]
-    for title in shown:
+    titles = [title for title, wanted in columns if wanted]
+    for title in titles:
         table.add_column(title, no_wrap=True)
     for title in ("sends to", "own weight", "weight of a message"):
         table.add_column(title)
@@ -210,5 +218,6 @@ def _weights(weights: Iterable[float]) -> str:
 
 
 def _span(degrees: tuple[int, ...]) -> str:
-    low, high = min(degrees), max(degrees)
+    low = min(degrees)
+    high = max(degrees)
     return str(low) if low == high else f"{low} to {high}"

@@ -26,11 +26,12 @@ if TYPE_CHECKING:
 MOST_EDGES = 5000
 LABELLED_EDGES = 20
 LABELLED_RANKS = 100
-INSIDE, BETWEEN = "0.45", "#c0392b"
+INSIDE = "0.45"
+BETWEEN = "#c0392b"
 
 
 def draw(topology: Topology, nodes: Sequence[str], path: Path) -> None:
-    """Draw to `path`, .png or .svg. Local. `nodes[r]` is the node of rank r.
+    """Draw to `path`, .png or .svg. `nodes[r]` is the node of rank r.
 
     Raises UsageError if matplotlib is missing, and ConfigError if there are too many edges or the file cannot
     be written.
@@ -112,7 +113,7 @@ def _draw_graph(graph: nx.DiGraph, topology: Topology, nodes: Sequence[str], axe
 
 
 def _places(topology: Topology, nodes: Sequence[str]) -> dict[int, np.ndarray]:
-    """Positions of the ranks: (2,) each. A star's hub is in the middle; a hierarchy's ranks gather by node."""
+    """Return positions of the ranks: (2,) each. A star's hub is in the middle; a hierarchy's ranks gather by node."""
     import networkx as nx
 
     ranks = range(topology.size)
@@ -132,7 +133,8 @@ def _places(topology: Topology, nodes: Sequence[str]) -> dict[int, np.ndarray]:
         outwards = 2 * math.pi * number / len(groups)
         # The first ranks carry the edges between nodes: they face the middle.
         inside = nx.rescale_layout_dict(nx.circular_layout(members), scale) if len(members) > 1 else {}
-        cos, sin = math.cos(outwards), math.sin(outwards)
+        cos = math.cos(outwards)
+        sin = math.sin(outwards)
         for rank in members:
             x, y = inside.get(rank, (0.0, 0.0))
             places[rank] = np.array([cos * (1 - x) + sin * y, sin * (1 - x) - cos * y])

@@ -1,4 +1,4 @@
-"""What a topology costs and how fast it mixes, computed from the graph alone. Every function is local.
+"""What a topology costs and how fast it mixes, computed from the graph alone.
 
 The spectral gap bounds how fast ranks agree when every message arrives at once: without gradients, the
 distance to consensus shrinks by about the factor 1 - gap at each update.
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from gala_mpi.gossip.topology import Topology
-from gala_mpi.gossip.topology.mixing import GAMMA, Round, Values, effective_neighbours, spectra
+from gala_mpi.gossip.topology.mixing import GAMMA, MixingRound, Values, effective_neighbours, spectra
 
 # Eigenvalues of 2048 ranks take 3 s on two cores, and eight times as long for twice as many.
 DENSE_LIMIT = 2048
@@ -46,7 +46,7 @@ class GraphMeasures:
 
 
 def measure(topology: Topology, nodes: Sequence[str] | None = None, gamma: float = GAMMA) -> GraphMeasures:
-    """All measures of a topology whose rank r runs on `nodes[r]`; without nodes, all ranks are on one."""
+    """Return all measures of a topology whose rank r runs on `nodes[r]`; without nodes, all ranks are on one."""
     places = np.unique(list(nodes or ["node"] * topology.size), return_inverse=True)[1]
     in_degrees, out_degrees, between = _degrees(topology, places)
     sent, crossed = messages(topology, places)
@@ -71,7 +71,7 @@ def measure(topology: Topology, nodes: Sequence[str] | None = None, gamma: float
 
 
 def _degrees(topology: Topology, places: np.ndarray) -> tuple[np.ndarray, np.ndarray, int]:
-    """In-degrees and out-degrees by rank, and the number of edges between nodes."""
+    """Return in-degrees and out-degrees by rank, and the number of edges between nodes."""
     if topology.rule.circulant:
         # Rank 0 stands for all: a complete graph has too many edges to list.
         offsets = topology.in_neighbours(0)
@@ -83,12 +83,12 @@ def _degrees(topology: Topology, places: np.ndarray) -> tuple[np.ndarray, np.nda
 
 
 def _crossings(places: np.ndarray, offsets: Iterable[int]) -> int:
-    """Edges between nodes if each rank r has one from r + offset, for each offset."""
+    """Return edges between nodes if each rank r has one from r + offset, for each offset."""
     return sum(int(np.count_nonzero(places != np.roll(places, offset))) for offset in offsets)
 
 
 def messages(topology: Topology, places: np.ndarray) -> tuple[float, float]:
-    """Messages an update, and those among them between nodes: means over a period. `places[r]` numbers r's node."""
+    """Return the mean number of messages per update, in all and between nodes. `places[r]` numbers r's node."""
     sent = crossed = 0
     for turn in range(topology.period):
         if topology.rule.circulant:
@@ -104,34 +104,34 @@ def messages(topology: Topology, places: np.ndarray) -> tuple[float, float]:
 
 
 def edge_count(topology: Topology) -> int:
-    """The number of edges over all updates of a period."""
+    """Return the number of edges over all updates of a period."""
     return int(_degrees(topology, np.zeros(topology.size))[0].sum())
 
 
 def edges(topology: Topology) -> tuple[np.ndarray, np.ndarray]:
-    """Sources and targets of all edges: (E,) int64 each, by ascending target, then source."""
+    """Return sources and targets of all edges: (E,) int64 each, by ascending target, then source."""
     degrees = [len(sources) for sources in topology.in_edges]
     sources = np.fromiter(itertools.chain.from_iterable(topology.in_edges), np.int64, sum(degrees))
     return sources, np.repeat(np.arange(topology.size), degrees)
 
 
 def is_doubly_stochastic(topology: Topology) -> bool:
-    """Whether each column of the mixing matrix sums to 1 too, at every update: then mixing keeps the mean."""
+    """Return whether each column of the mixing matrix sums to 1 too, at every update: then mixing keeps the mean."""
     if topology.rule.circulant:
         return True
     for turn in range(topology.period):
-        now = Round.of(topology, turn)
+        now = MixingRound.of(topology, turn)
         if not np.allclose(np.bincount(now.columns, now.weights), 1):
             return False
     return True
 
 
 def spectral_gap(topology: Topology) -> float | None:
-    """1 - the second largest modulus of the mixing matrix's eigenvalues; 1 means consensus after one period.
+    """Return 1 minus the second largest modulus of the mixing matrix's eigenvalues. 1 means consensus after a period.
 
-    For a rotating topology, 1 - rho^(1/p), with rho that of the product of one period's p matrices: the gap per
-    update. Circulant graphs go through the Fourier transform and symmetric products through a symmetric solver, at any
-    size; so does one that is the mean. Others are None above DENSE_LIMIT ranks.
+    For a rotating topology it is the gap per update: 1 - rho^(1/p), with rho that of the product of one period's p
+    matrices. Circulant graphs go through the Fourier transform, and symmetric products through a symmetric solver, at
+    any size. A product that is the mean needs neither. For others the result is None above DENSE_LIMIT ranks.
     """
     if topology.size == 1:
         return 1.0
@@ -141,7 +141,7 @@ def spectral_gap(topology: Topology) -> float | None:
     else:
         product = np.eye(topology.size)
         for turn in range(topology.period):
-            product = Round.of(topology, turn).mix(product)
+            product = MixingRound.of(topology, turn).mix(product)
         if np.allclose(product, 1 / topology.size, rtol=0, atol=1e-12):
             return 1.0
         if np.array_equal(product, product.T):
@@ -154,17 +154,17 @@ def spectral_gap(topology: Topology) -> float | None:
 
 
 def gap_of(moduli: Values, period: int) -> float:
-    """The gap per update, from the moduli of the eigenvalues of the product of a period's mixing matrices."""
+    """Return the gap per update, from the moduli of the eigenvalues of the product of a period's mixing matrices."""
     second = np.sort(moduli)[-2]
     # A root would make much of a rounding error.
     return float(1 - second ** (1 / period)) if second > 1e-12 else 1.0
 
 
 def diameter(topology: Topology) -> int:
-    """The largest number of edges that news must travel from one rank to another; the graph is connected.
+    """Return the largest number of edges that a message must travel from one rank to another; the graph is connected.
 
     One bit for each pair of ranks: 0.05 s for 1024 ranks with 32 in-neighbours each, where networkx, which
-    searches from every rank, takes 4.5 s. In a circulant graph all ranks are alike, so news of rank 0 shows for all.
+    searches from every rank, takes 4.5 s. In a circulant graph all ranks are alike, so rank 0 stands for all.
     """
     size = topology.size
     if topology.rule.circulant:
@@ -187,7 +187,8 @@ def diameter(topology: Topology) -> int:
 
 
 def _circulant_diameter(size: int, offsets: Sequence[int]) -> int:
-    reached, steps = np.arange(size) == 0, 0
+    reached = np.arange(size) == 0
+    steps = 0
     while not reached.all():
         reached |= np.any([np.roll(reached, offset) for offset in offsets], axis=0)
         steps += 1

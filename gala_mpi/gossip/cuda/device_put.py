@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from gala_mpi.gossip.cuda.driver import Device
-from gala_mpi.gossip.transport.background import BackgroundOutbox, DevicePayload, Snapshot
+from gala_mpi.gossip.transport.background import BackgroundOutbox, DevicePayload, MessageBuffer
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.transport.mailbox import About, Delivery
@@ -36,7 +36,7 @@ ROUNDS = ((30, 0xBF58476D1CE4E5B9 - 2**64), (27, 0x94D049BB133111EB - 2**64), (3
 
 
 def digest(words: torch.Tensor) -> torch.Tensor:
-    """`_native.digest` of int64 words (n,), as an int64 (), made where they lie. Does not wait for a device."""
+    """Compute `_native.digest` of int64 words (n,) where they lie, as an int64 (), without waiting for a device."""
     mixed = torch.arange(1, len(words) + 1, device=words.device).mul_(STRIDE).add_(words)
     for shift, factor in ROUNDS:
         mixed.bitwise_xor_((mixed >> shift).bitwise_and_(2 ** (64 - shift) - 1)).mul_(factor)
@@ -46,17 +46,18 @@ def digest(words: torch.Tensor) -> torch.Tensor:
 class DevicePuts:
     """Payloads of `nbytes` on `device`, for those of the `deliveries` that a progress thread carries: its `outboxes`.
 
-    All is local. Raises RuntimeError if the device has no room. It is freed after the progress thread has ended.
+    Raises RuntimeError if the device has no room. It is freed after the progress thread has ended.
     """
 
     def __init__(self, device: Device, deliveries: Iterable[Delivery], nbytes: int) -> None:
-        self._device, self._nbytes = device, nbytes
+        self._device = device
+        self._nbytes = nbytes
         self.outboxes = [delivery for delivery in deliveries if isinstance(delivery, BackgroundOutbox)]
         snapshots = [snapshot for outbox in self.outboxes for snapshot in outbox.snapshots]
         # Not torch's memory: MPI libraries register whole allocations with the network, and remember them.
         self._memory = device.allocate(len(snapshots) * -(-nbytes // 8) * 8) if snapshots else None
         parts = () if self._memory is None else self._memory.chunk(len(snapshots))
-        self._payloads: dict[Snapshot, torch.Tensor] = dict(zip(snapshots, parts, strict=True))
+        self._payloads: dict[MessageBuffer, torch.Tensor] = dict(zip(snapshots, parts, strict=True))
         self._digest = device.page_locked(8).view(torch.int64)
 
     def fill(self, outboxes: Iterable[BackgroundOutbox], *parts: torch.Tensor) -> None:
@@ -79,4 +80,5 @@ class DevicePuts:
         if self._memory is not None:
             with contextlib.suppress(RuntimeError):
                 self._device.free(self._memory)
-            self._memory, self._payloads = None, {}
+            self._memory = None
+            self._payloads = {}

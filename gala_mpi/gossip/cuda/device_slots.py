@@ -53,7 +53,7 @@ PF_EXITING = 0x4
 
 @dataclass(frozen=True)
 class Offer:
-    """What a rank tells its node of its slots: how to open them, and where those of each source begin, in bytes.
+    """What a rank publishes on its node of its slots: how to open them, and where those of each source begin, in bytes.
 
     `refusal` says why there are none; it is empty if there are.
     """
@@ -70,7 +70,9 @@ class Target:
     """The slots of a rank that this one writes to: `address` is that of the first, `base` that of the whole block."""
 
     def __init__(self, base: int, address: int, stride: int, process: int) -> None:
-        self.base, self._address, self._stride = base, address, stride
+        self.base = base
+        self._address = address
+        self._stride = stride
         self._stat = os.open(f"/proc/{process}/stat", os.O_RDONLY)
 
     @property
@@ -84,7 +86,7 @@ class Target:
         return not int(words[6]) & PF_EXITING
 
     def slot(self, index: int) -> int:
-        """The address of a slot."""
+        """Return the address of a slot."""
         return self._address + index * self._stride
 
     def forget(self) -> None:
@@ -93,11 +95,11 @@ class Target:
 
 
 class DeviceSlots:
-    """A rank's slots on its `device`, one set for each in-neighbour of its node, and those of others that it writes to.
+    """A rank's slots on its device, one set for each in-neighbour of its node, and those of others that it writes to.
 
-    `targets` has the out-neighbours that can be reached so, and `refusals` says of the others of this node why not.
-    Each way is tried once, by a copy. Making and freeing it are collective, over ranks without a device too: what such
-    a rank `lacks` is told to others.
+    `targets` has the out-neighbours that can be reached so, and `refusals` says why the others of this node cannot.
+    Each way is tried once, by a copy. Making and freeing it are collective, also over ranks without a device, of which
+    the others learn what it `lacks`.
     """
 
     def __init__(
@@ -107,9 +109,12 @@ class DeviceSlots:
         mailboxes: Mailboxes,
         nbytes: int,
         device: Device | None,
+        *,
         lacks: str = "has no float32 parameters on an NVIDIA GPU",
     ) -> None:
-        self._comm, self._device, self._lacks = comm, device, lacks
+        self._comm = comm
+        self._device = device
+        self._lacks = lacks
         self._stride = whole_pages(max(nbytes, TRIED_BYTES))
         self._memory: torch.Tensor | None = None
         self._inboxes = {rank: box for rank, box in mailboxes.inboxes.items() if isinstance(box, Inbox)}
@@ -124,8 +129,8 @@ class DeviceSlots:
         for rank in self._outboxes.keys() & offers.keys():
             self._open(rank, offers[rank], comm.rank)
         # What was tried has arrived.
-        found = dict(zip(ranks, node.allgather(set(self.targets)), strict=True))
-        torn = {source for source in self._places if comm.rank in found[source] and not self._has_come(source)}
+        reached = dict(zip(ranks, node.allgather(set(self.targets)), strict=True))
+        torn = {source for source in self._places if comm.rank in reached[source] and not self._has_come(source)}
         for rank, sources in zip(ranks, node.allgather(torn), strict=True):
             if comm.rank in sources:
                 self._close(rank, "what is copied to the target's GPU does not arrive there")
@@ -164,7 +169,7 @@ class DeviceSlots:
             self._close(rank, f"the target's GPU cannot be reached from this rank's: {error}")
 
     def _has_come(self, source: int) -> bool:
-        """Whether the first slot of an in-neighbour holds what that one has tried its way with."""
+        """Return whether the first slot of an in-neighbour holds what that one has tried its way with."""
         assert self._memory is not None
         return torch.equal(self._slot(source, 0)[:TRIED_BYTES].cpu(), _pattern(source))
 
@@ -183,11 +188,11 @@ class DeviceSlots:
         return self._memory[begin : begin + self._stride]
 
     def address(self, target: int) -> int:
-        """Where the parameters of the next message to one of the `targets` are to be copied."""
+        """Return where the parameters of the next message to one of the `targets` are to be copied."""
         return self.targets[target].slot(self._outboxes[target].back)
 
     def held(self, source: int) -> torch.Tensor:
-        """The bytes of the message that was taken last from an in-neighbour, if that one lies here."""
+        """Return the bytes of the message that was taken last from an in-neighbour, if that one lies here."""
         return self._slot(source, self._inboxes[source].front)
 
     def free(self) -> None:
@@ -204,10 +209,10 @@ class DeviceSlots:
 
 
 def _own_numbers() -> str:
-    """What names the numbers of the processes that this one sees."""
+    """Return what names the numbers of the processes that this one sees."""
     return str(Path("/proc/self/ns/pid").readlink())
 
 
 def _pattern(source: int) -> torch.Tensor:
-    """What a rank tries its way with."""
+    """Return what a rank tries its way with."""
     return ((torch.arange(TRIED_BYTES) * (2 * source + 1) + source) % 251).to(torch.uint8)

@@ -44,8 +44,8 @@ import torch
 from gala_mpi.gossip.cuda.device_put import DevicePuts
 from gala_mpi.gossip.cuda.device_slots import DEVICE_TIMEOUT_S, DeviceSlots
 from gala_mpi.gossip.cuda.driver import Device, Done
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Taken
-from gala_mpi.gossip.moments import NONE, Appendix, Moments
+from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Received
+from gala_mpi.gossip.moments import Appendix, Moments
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.traffic import WIRES, Traffic
 from gala_mpi.gossip.transport.mailbox import ON_DEVICE
@@ -80,24 +80,31 @@ class Mix:
 
 
 class DeviceTraffic(Traffic):
-    """See `Traffic`. `slots` has the neighbours that are reached from device to device, `puts` those by MPI."""
+    """Traffic of parameters on a device. `slots` has the neighbours reached from device to device, `puts`
+    those by MPI.
+    """
 
     def __init__(
         self,
         flat: FlatParameters,
         wire: int,
         heard: InNeighbours,
+        moments: Moments,
+        *,
         device: Device,
         slots: DeviceSlots,
         puts: DevicePuts,
-        moments: Moments = NONE,
     ) -> None:
         super().__init__(flat, wire, heard, moments)
-        self._data, self._device, self._slots, self._puts = flat.data, device, slots, puts
+        self._data = flat.data
+        self._device = device
+        self._slots = slots
+        self._puts = puts
         self._type: torch.dtype = getattr(torch, WIRES[wire])
         self._snapshot = torch.empty_like(flat.data)
         self._packed = self._snapshot if self._as_they_are else torch.empty_like(flat.data, dtype=self._type)
-        self._moments, self._beside = moments, Appendix(moments, 0)
+        self._moments = moments
+        self._beside = Appendix(moments, 0)
         # The statistics as they were when the parameters were posted.
         self._posted = device.page_locked(moments.nbytes)
         self._extremes = device.page_locked(2 * 4).view(torch.float32)
@@ -122,25 +129,33 @@ class DeviceTraffic(Traffic):
             raise TimeoutError(f"the device has not done its part of an exchange within {DEVICE_TIMEOUT_S:g} s")
 
     def all_finite(self, state: npt.NDArray[np.float32]) -> bool:
-        """Whether the parameters are. Waits for the device."""
+        """Return whether the parameters are. Waits for the device."""
         return bool(self._data.isfinite().all())
 
     def post_and_mix(
-        self, state: npt.NDArray[np.float32], deliveries: Sequence[Delivery], taken: Sequence[Taken], about: About
+        self, state: npt.NDArray[np.float32], deliveries: Sequence[Delivery], received: Sequence[Received], about: About
     ) -> bool:
-        """See `Traffic`; False if the parameters that were posted last were not finite: they were not sent."""
+        """Give the device a post and a mix. Return False if the last post was not finite, and so was not sent.
+
+        Args:
+            state: Unused, as the parameters are on the device.
+            deliveries: The ways to this update's targets.
+            received: The messages to mix.
+            about: The header's fields.
+        """
         if self._diverged:
             self._diverged = False
             # Others may have replaced them since: a mean of all ranks, say.
             if not self.all_finite(state):
                 return False
         self._give_away(deliveries, about)
-        self.mix(state, taken)
+        self.mix(state, received)
         return True
 
     def _give_away(self, deliveries: Sequence[Delivery], about: About) -> None:
         """Have the device copy the parameters to where they are to go."""
-        device, targets = self._device, self._slots.targets
+        device = self._device
+        targets = self._slots.targets
         near = [delivery for delivery in deliveries if delivery.target in targets]
         direct = [outbox for outbox in self._puts.outboxes if outbox in deliveries]
         far = [delivery for delivery in deliveries if delivery not in (*near, *direct)]
@@ -174,7 +189,7 @@ class DeviceTraffic(Traffic):
         if not self._extremes.isfinite().all():
             self._diverged = True
             return
-        # Rounding keeps an order, so the least and the greatest tell for all.
+        # Rounding keeps an order, so the least and the greatest stand for all.
         if not self._extremes.to(self._type).isfinite().all():
             self._warn_of_range()
             return
@@ -192,12 +207,12 @@ class DeviceTraffic(Traffic):
         self.counters.messages_sent += len(post.near) + len(post.direct) + len(post.far)
 
     def post(self, parameters: npt.NDArray[np.float32], deliveries: Collection[Delivery], about: About) -> None:
-        """See `Traffic`; what was posted before is published first."""
+        """Publish what was posted before, and then send parameters from host memory."""
         self.begin()
         super().post(parameters, deliveries, about)
 
-    def take(self) -> list[Taken]:
-        """See `Traffic`."""
+    def take(self) -> list[Received]:
+        """Return the newest messages, once the device has read those before."""
         self._end_mix()
         return super().take()
 
@@ -209,7 +224,7 @@ class DeviceTraffic(Traffic):
         self._mix = Mix()
 
     def _values(self, neighbour: InNeighbour, message: Message) -> torch.Tensor:
-        """The parameters of a message, in the type of the wire: on the device, or page-locked."""
+        """Return the parameters of a message, in the type of the wire: on the device, or page-locked."""
         nbytes = self._packed.nbytes
         if message.wire & ON_DEVICE:
             return self._slots.held(neighbour.rank)[:nbytes].view(self._type)
@@ -219,20 +234,23 @@ class DeviceTraffic(Traffic):
         landed.copy_(torch.from_numpy(message.payload[:nbytes]))
         return landed.view(self._type)
 
-    def mix(self, state: npt.NDArray[np.float32], taken: Sequence[Taken]) -> None:
-        """See `Traffic`."""
-        if not taken:
+    def mix(self, state: npt.NDArray[np.float32], received: Sequence[Received]) -> None:
+        """Have the device average the parameters with the messages."""
+        if not received:
             return
-        weights, data, snapshot = self._heard.weights(taken), self._data, self._snapshot
-        messages = [self._values(neighbour, message) for neighbour, message in taken]
+        weights = self._heard.weights(received)
+        data = self._data
+        snapshot = self._snapshot
+        messages = [self._values(neighbour, message) for neighbour, message in received]
         # The messages on the device, in float32; behind them their mean.
         here: list[torch.Tensor] = []
-        if len(self._distances) < len(taken):
-            self._distances = self._device.page_locked(4 * len(taken)).view(torch.float32)
+        if len(self._distances) < len(received):
+            self._distances = self._device.page_locked(4 * len(received)).view(torch.float32)
 
         def gather() -> None:
             here.extend(values.to(data.device, non_blocking=True).float() for values in messages)
-            mean, share = here[0], weights[0]
+            mean = here[0]
+            share = weights[0]
             for values, weight in zip(here[1:], weights[1:], strict=True):
                 share += weight
                 mean = mean.lerp(values, weight / share if share else 0.0)
@@ -240,23 +258,23 @@ class DeviceTraffic(Traffic):
 
         def measure() -> None:
             distances = torch.stack([torch.linalg.vector_norm(values - snapshot) for values in here[:-1]])
-            self._distances[: len(taken)].copy_(distances, non_blocking=True)
+            self._distances[: len(received)].copy_(distances, non_blocking=True)
 
         self._device.ahead(gather)
         self._device.train(lambda: data.lerp_(here[-1], sum(weights)))
         # It comes after what was given to the training.
-        self._mix = Mix([neighbour for neighbour, _ in taken], here, self._device.aside(measure))
-        statistics = [self._statistics(message) for _, message in taken]
-        self._beside.merge(statistics, weights, [True] * len(taken))
-        self.counters.messages_mixed += len(taken)
-        for (neighbour, message), weight in zip(taken, weights, strict=True):
+        self._mix = Mix([neighbour for neighbour, _ in received], here, self._device.aside(measure))
+        statistics = [self._statistics(message) for _, message in received]
+        self._beside.merge(statistics, weights, [True] * len(received))
+        self.counters.messages_mixed += len(received)
+        for (neighbour, message), weight in zip(received, weights, strict=True):
             neighbour.note_mixed(message, weight)
 
     def _statistics(self, message: Message) -> npt.NDArray[Any]:
         return message.payload[len(message.payload) - self._moments.nbytes :]
 
     def adopt(self, state: npt.NDArray[np.float32]) -> bool:
-        """See `Traffic`. Waits for the device."""
+        """Take over the newest message, and return whether there was one. This waits for the device."""
         self.take()
         for neighbour, message in self._heard.held():
             values = self._values(neighbour, message)

@@ -33,7 +33,7 @@ class Device(Protocol):
     place: torch.device
 
     def name(self) -> str:
-        """The same for all processes that use it; each may see but its own, as number 0."""
+        """Return a name that is the same for all processes that use the device, though each may see it as number 0."""
 
     def train(self, work: Work) -> Done:
         """Give the training's stream some work."""
@@ -45,22 +45,22 @@ class Device(Protocol):
         """Have some work done beside what the training's stream was given so far, and before what it is given next."""
 
     def page_locked(self, nbytes: int) -> torch.Tensor:
-        """Bytes of host memory that the device reads and writes by itself."""
+        """Return bytes of host memory that the device reads and writes by itself."""
 
     def allocate(self, nbytes: int) -> torch.Tensor:
-        """Bytes of the device's memory, for `handle`. Raises RuntimeError if there is no room."""
+        """Return bytes of the device's memory, for `handle`. Raises RuntimeError if there is no room."""
 
     def handle(self, memory: torch.Tensor) -> bytes:
-        """By which another process opens what `allocate` gave."""
+        """Return the handle by which another process opens what `allocate` gave."""
 
     def open(self, handle: bytes) -> int:
-        """The address here of another process's memory. Raises RuntimeError, which says why it cannot be reached."""
+        """Map another process's memory, and return its address. Raises RuntimeError if it cannot be reached."""
 
     def copy(self, values: torch.Tensor, address: int) -> None:
         """Copy contiguous values of this device to such an address: a part of some work."""
 
     def address_for_mpi(self, memory: torch.Tensor) -> int:
-        """The address of a part of what `allocate` gave, for a call of MPI by this thread, which may be any."""
+        """Return the address of a part of what `allocate` gave, for a call of MPI by this thread, which may be any."""
 
     def close(self, address: int) -> None:
         """Give up what `open` gave."""
@@ -91,7 +91,7 @@ class _Block:
 
 
 def gpu_at(place: torch.device) -> Cuda | None:
-    """The GPU there; None if it is not NVIDIA's: torch calls AMD's devices so too, which have another driver."""
+    """Return the GPU there; None if it is not NVIDIA's: torch calls AMD's devices so too, which have another driver."""
     return None if torch.version.hip else Cuda(place)
 
 
@@ -109,11 +109,12 @@ class Cuda:
 
     def name(self) -> str:
         """See `Device`."""
-        device, found = ctypes.c_int(), _Name()
+        device = ctypes.c_int()
+        uuid = _Name()
         self._call("cuCtxGetDevice", ctypes.byref(device))
         # Of a slice of a GPU only this one gives the name of its own.
-        self._call("cuDeviceGetUuid_v2", ctypes.byref(found), device)
-        return bytes(found).hex()
+        self._call("cuDeviceGetUuid_v2", ctypes.byref(uuid), device)
+        return bytes(uuid).hex()
 
     def train(self, work: Work) -> Done:
         """See `Device`."""
@@ -154,13 +155,15 @@ class Cuda:
 
     def open(self, handle: bytes) -> int:
         """See `Device`."""
-        address, flags = ctypes.c_uint64(), ctypes.c_uint(LAZY_ENABLE_PEER_ACCESS)
+        address = ctypes.c_uint64()
+        flags = ctypes.c_uint(LAZY_ENABLE_PEER_ACCESS)
         self._call("cuIpcOpenMemHandle_v2", ctypes.byref(address), _Handle.from_buffer_copy(handle), flags)
         return int(address.value)
 
     def copy(self, values: torch.Tensor, address: int) -> None:
         """See `Device`."""
-        source, nbytes = ctypes.c_uint64(values.data_ptr()), ctypes.c_size_t(values.nbytes)
+        source = ctypes.c_uint64(values.data_ptr())
+        nbytes = ctypes.c_size_t(values.nbytes)
         stream = ctypes.c_void_p(torch.cuda.current_stream(self.place).cuda_stream)
         self._call("cuMemcpyAsync", ctypes.c_uint64(address), source, nbytes, stream)
 
@@ -184,6 +187,6 @@ class Cuda:
 
     def _check(self, name: str, code: int) -> None:
         if code:
-            said = ctypes.c_char_p()
-            self._driver.cuGetErrorString(code, ctypes.byref(said))
-            raise RuntimeError(f"{name}: {(said.value or b'unknown error').decode()} ({code})")
+            text = ctypes.c_char_p()
+            self._driver.cuGetErrorString(code, ctypes.byref(text))
+            raise RuntimeError(f"{name}: {(text.value or b'unknown error').decode()} ({code})")

@@ -29,7 +29,7 @@ SETTINGS = re.compile(
 
 
 def circumstances(comm: Intracomm) -> dict[str, Any]:
-    """What a probe of this job would hold for; only rank 0 gets the hosts. Collective."""
+    """Return what a probe of this job would hold for; only rank 0 gets the hosts. Collective."""
     from gala_mpi.mpi.window import library_version
 
     # One version may be built with CUDA and without.
@@ -42,13 +42,13 @@ def circumstances(comm: Intracomm) -> dict[str, Any]:
 
 
 def doubt(comm: Intracomm) -> str:
-    """Why this job must not give GPU memory to MPI; empty if it may. Collective: rank 0 reads the record."""
+    """Return why this job must not give GPU memory to MPI; empty if it may. Collective: rank 0 reads the record."""
     now = circumstances(comm)
-    return str(comm.bcast(doubt_of(os.environ.get(VARIABLE, ""), now) if comm.rank == 0 else None))
+    return str(comm.bcast(check_record(os.environ.get(VARIABLE, ""), now) if comm.rank == 0 else None))
 
 
-def doubt_of(path: str, now: dict[str, Any]) -> str:
-    """Why the record at `path` does not hold in these `circumstances`; empty if it does. Local."""
+def check_record(path: str, now: dict[str, Any]) -> str:
+    """Return why the record at `path` does not hold in these `circumstances`; empty if it does."""
     if not path:
         return NOT_TRIED
     try:

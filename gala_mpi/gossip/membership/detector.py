@@ -1,4 +1,4 @@
-"""How long each rank has been silent, of the time in which this rank looked. All is local, and without MPI.
+"""How long each rank has been silent, of the time in which this rank looked. It needs no MPI.
 
 What this rank could not have seen is no silence: it may have been stopped (SIGSTOP, a suspended machine), or held up in
 a library, and all the others' news may still be under way to it. And where updates are long, news waits at each rank
@@ -34,7 +34,8 @@ class FailureDetector:
         self.timeout_s = timeout_s
         self._heartbeats = np.zeros(size, np.int64)
         # Seconds that this rank looked: in all, and until the last sign of each.
-        self._clock_s, self._heard_s = 0.0, np.zeros(size)
+        self._clock_s = 0.0
+        self._heard_s = np.zeros(size)
         # Silence begins with the first look, not while ranks are still being set up.
         self._looked_at_s = math.inf
 
@@ -46,11 +47,11 @@ class FailureDetector:
         self._looked_at_s = now_s
 
     def silent_s(self, rank: int) -> float:
-        """For how long a rank has been silent, in seconds."""
+        """Return the seconds for which a rank has been silent."""
         return float(self._clock_s - self._heard_s[rank])
 
     def suspects(self, rank: int) -> bool:
-        """Whether a rank has been silent for a quarter of the timeout: others do for the time being what it did."""
+        """Return whether a rank has been silent for a quarter of the timeout. Others then take over its tasks."""
         return self.silent_s(rank) > self.timeout_s / 4 * ROUNDED
 
     @property
@@ -59,5 +60,5 @@ class FailureDetector:
         return bool(self._clock_s - self._heard_s.min() <= self.timeout_s * ROUNDED)
 
     def exhausted(self, extra_s: float = 0.0) -> npt.NDArray[np.bool_]:
-        """For each rank whether it has been silent for longer than the timeout and `extra_s` together."""
+        """Return for each rank whether it has been silent for longer than the timeout and `extra_s` together."""
         return self._clock_s - self._heard_s > (self.timeout_s + extra_s) * ROUNDED

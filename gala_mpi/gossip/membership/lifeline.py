@@ -37,7 +37,7 @@ from gala_mpi.mpi.window import WORD_BYTES, Bytes, Window
 
 
 def sealed(rows: Rows) -> Bytes:
-    """A copy of rows (N, 8) behind their checksum."""
+    """Return a copy of rows (N, 8) behind their checksum."""
     payload = rows.reshape(-1).view(np.uint8)
     return np.concatenate([np.array([_native.checksum(payload)], np.uint64).view(np.uint8), payload])
 
@@ -47,22 +47,25 @@ class Slot:
 
     def __init__(self, memory: Bytes) -> None:
         self.memory = memory
-        self._checksum, self._taken = memory[:WORD_BYTES].view(np.uint64), 0
+        self._checksum = memory[:WORD_BYTES].view(np.uint64)
+        self._taken = 0
 
     def read(self, rows: Rows) -> bool:
         """Bring rows (N, 8) up to date by what is there, if that is whole; whether any row was new."""
         checksum = self._checksum.item()
         if checksum == self._taken:
             return False
-        found = np.empty(rows.nbytes, np.uint8)
-        if _native.checked_copy(self.memory[WORD_BYTES:], found, 0) != checksum:
+        copy = np.empty(rows.nbytes, np.uint8)
+        if _native.checked_copy(self.memory[WORD_BYTES:], copy, 0) != checksum:
             return False
         self._taken = checksum
-        return merge(rows, found.view(np.int64).reshape(rows.shape))
+        return merge(rows, copy.view(np.int64).reshape(rows.shape))
 
 
-class Call(MailboxEnd):
-    """The way to the slot of `target`. The learner appends to `waiting`; the progress thread alone takes from it."""
+class FallbackPut(MailboxEnd):
+    """The way to the slot of `target`. The learner appends to `waiting`, and the progress thread alone takes
+    from it.
+    """
 
     def __init__(self, window: Window, target: int) -> None:
         super().__init__(window)
@@ -83,23 +86,28 @@ class Call(MailboxEnd):
 
 
 class Lifeline:
-    """A rank's calls. `window` spans all ranks, and is freed here. It and `of_node` have `news.call_bytes` each."""
+    """A rank's part in the fallback ring. `window` spans all ranks, and is freed here.
+
+    It and `of_node`, the node's slot, have `call_bytes` each.
+    """
 
     def __init__(self, window: Window, of_node: Bytes, progress_thread: ProgressThread) -> None:
-        self._window, self._progress_thread = window, progress_thread
-        self._own, self._of_node = Slot(window.memory(0, len(of_node))), Slot(of_node)
-        self._calls: dict[int, Call] = {}
+        self._window = window
+        self._progress_thread = progress_thread
+        self._own = Slot(window.memory(0, len(of_node)))
+        self._of_node = Slot(of_node)
+        self._calls: dict[int, FallbackPut] = {}
         self._targets: set[int] = set()
 
     def read(self, rows: Rows) -> None:
-        """Bring rows (N, 8) up to date by calls to any rank of this node. Local."""
+        """Bring rows (N, 8) up to date by the Puts to any rank of this node."""
         self._window.sync()
         self._of_node.read(rows)
         if self._own.read(rows):
             self._of_node.memory[:] = sealed(rows)
 
     def call(self, targets: Sequence[int], rows: Rows) -> None:
-        """Send rows (N, 8) to some ranks, and hang up on all others. Local, and never waits."""
+        """Send rows (N, 8) to some ranks, and stop sending to all others. It never waits."""
         for target in self._targets.difference(targets):
             self._calls[target].wanted = False
         self._targets = set(targets)
@@ -108,7 +116,7 @@ class Lifeline:
         message = sealed(rows)
         for target in targets:
             if target not in self._calls:
-                self._calls[target] = self._progress_thread.add(Call(self._window, target), target)
+                self._calls[target] = self._progress_thread.add(FallbackPut(self._window, target), target)
             self._calls[target].waiting.append(message)
             self._calls[target].wanted = True
         self._progress_thread.carry()

@@ -1,4 +1,4 @@
-"""The ranks that a rank mixes with: who is heard, who is lost, and who is waited for. All is local.
+"""The ranks that a rank mixes with: who is heard, who is lost, and who is waited for.
 
 A neighbour is heard when it leaves a message. One that leaves none for the timeout is lost: it is left out of mixing
 and of waiting, until it is heard again. One that has said that it has finished, or pauses, leaves none, and is not
@@ -6,8 +6,7 @@ waited for.
 
 Patience runs only while this rank looks. Between two looks it may have been stopped, for longer than the timeout, and
 those who wait for it meanwhile send nothing: of that time but a part of the timeout counts. Where updates are long, the
-parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is so many
-times smaller.
+parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is divided by their number.
 """
 
 from __future__ import annotations
@@ -51,22 +50,26 @@ class InNeighbour:
     held: Message | None = None
 
     def take(self) -> Message | None:
-        """The newest message, if there is one; it is held, and what was held is given up for it."""
+        """Return the newest message, if there is one; it is held, and what was held is given up for it."""
         message = self.inbox.take()
         if message is not None:
             if self.number is not None:
                 self.dropped += message.number - self.number - 1
-            self.number, self.update, self.finished = message.number, message.update, message.last
+            self.number = message.number
+            self.update = message.update
+            self.finished = message.last
             # What was taken before is valid no longer.
             self.held = None if message.empty else message
         return message
 
     def note_mixed(self, message: Message, weight: float) -> None:
         """Keep what is recorded of a message that was mixed."""
-        self.message_age_s, self.message_update, self.weight = time.time() - message.time_s, message.update, weight
+        self.message_age_s = time.time() - message.time_s
+        self.message_update = message.update
+        self.weight = weight
 
 
-Taken: TypeAlias = "tuple[InNeighbour, Message]"
+Received: TypeAlias = "tuple[InNeighbour, Message]"
 
 
 class InNeighbours:
@@ -85,13 +88,16 @@ class InNeighbours:
         max_staleness: int | None = None,
         stuck: Callable[[], bool] = bool,
     ) -> None:
-        self._all, self._timeout_s, self._rounds = neighbours, timeout_s, rounds
-        self._max_staleness, self._stuck = max_staleness, stuck
+        self._all = neighbours
+        self._timeout_s = timeout_s
+        self._rounds = rounds
+        self._max_staleness = max_staleness
+        self._stuck = stuck
         self._looked_at_s: float | None = None
         self._stand_in: InNeighbour | None = None
 
     def stand_in(self, neighbour: InNeighbour | None) -> None:
-        """From now on hear this rank beside the topology's, since some of those are gone; None: no longer."""
+        """Hear this rank beside the topology's from now on, as some of those are gone. None ends that."""
         self._stand_in = neighbour
 
     @property
@@ -100,22 +106,22 @@ class InNeighbours:
         return self._all if self._stand_in is None else [*self._all, self._stand_in]
 
     def look(self) -> tuple[bool, bool]:
-        """Whether there is a message to mix, and whether to wait for more: some neighbour is too stale.
+        """Return whether there is a message to mix, and whether to wait for more: some neighbour is too stale.
 
         One that is lost or has finished is not waited for, nor is the one that stands in. In a topology of several
         rounds a neighbour is silent in most of them, so there the newest message of all counts; and a rank that may
         never hear from some neighbour again waits for none.
         """
         passed_s = self._since_last_look()
-        found = self._stand_in is not None and self._stand_in.inbox.fresh()
+        has_messages = self._stand_in is not None and self._stand_in.inbox.fresh()
         missing = []
         for neighbour in self._all:
-            # Who has only paused goes on with a message.
+            # Who has only paused resumes with a message.
             if neighbour.finished and not neighbour.inbox.fresh():
                 continue
             neighbour.silent_s += passed_s
             if neighbour.inbox.fresh():
-                found = True
+                has_messages = True
                 neighbour.silent_s = 0.0
                 if neighbour.lost:
                     neighbour.lost = False
@@ -131,11 +137,11 @@ class InNeighbours:
                     self._timeout_s,
                 )
         if self._max_staleness is None or not missing:
-            return found, False
+            return has_messages, False
         if len(self._rounds) > 1:
-            silent = not found and len(missing) == len(self._all)
-            return found, silent and min(missing) >= self._max_staleness
-        return found, max(missing) >= self._max_staleness
+            silent = not has_messages and len(missing) == len(self._all)
+            return has_messages, silent and min(missing) >= self._max_staleness
+        return has_messages, max(missing) >= self._max_staleness
 
     @property
     def some(self) -> bool:
@@ -148,32 +154,35 @@ class InNeighbours:
         return all(neighbour.finished or neighbour.lost for neighbour in self.everyone)
 
     def _since_last_look(self) -> float:
-        """Seconds that count; none at the first look, before which ranks are still being set up."""
+        """Return seconds that count; none at the first look, before which ranks are still being set up."""
         now = time.monotonic()
-        before, self._looked_at_s = self._looked_at_s, now
+        before = self._looked_at_s
+        self._looked_at_s = now
         return 0.0 if before is None else min(now - before, MOST_AT_ONCE * self._timeout_s / len(self._rounds))
 
-    def take(self) -> tuple[list[Taken], int]:
-        """The newest message of each that has sent one with parameters, and how many messages those replaced."""
-        taken, dropped = [], 0
+    def take(self) -> tuple[list[Received], int]:
+        """Return the newest message of each that has sent one with parameters, and how many messages those replaced."""
+        received = []
+        dropped = 0
         for neighbour in self.everyone:
             before = neighbour.dropped
             message = neighbour.take()
             dropped += neighbour.dropped - before
             if message is not None and not message.empty:
-                taken.append((neighbour, message))
-        return taken, dropped
+                received.append((neighbour, message))
+        return received, dropped
 
-    def weights(self, taken: Sequence[Taken]) -> list[float]:
-        """Of messages; what is left out stays with this rank's own parameters.
+    def weights(self, received: Sequence[Received]) -> list[float]:
+        """Return the weights of messages. What is left out stays with this rank's own parameters.
 
-        The one that stands in has half of what all that are neither lost nor done would leave: over a graph of equal
-        weights that is the weight of one that is gone. In a topology of several rounds, of what the messages leave.
+        The rank that stands in has half of what all that are neither lost nor done would leave: over a graph of equal
+        weights that is the weight of one that is gone. In a topology of several rounds it has half of what the messages
+        leave.
         """
-        if not taken:
+        if not received:
             return []
-        stands_in = taken[-1][0] is self._stand_in
-        usual = taken[:-1] if stands_in else taken
+        stands_in = received[-1][0] is self._stand_in
+        usual = received[:-1] if stands_in else received
         weights = mixing_weights(self._rounds, [(neighbour.rank, message.update) for neighbour, message in usual])
         if not stands_in:
             return weights
@@ -184,15 +193,15 @@ class InNeighbours:
         # It is the last of all.
         return [*weights, left / 2]
 
-    def settle(self, taken: Sequence[Taken]) -> list[InNeighbour]:
-        """Count on the staleness after an update; those whose message was mixed, and not rejected."""
-        mixed = [neighbour for neighbour, _ in taken if neighbour.held]
+    def settle(self, received: Sequence[Received]) -> list[InNeighbour]:
+        """Update each neighbour's staleness after a mix, and return those whose message was not rejected."""
+        mixed = [neighbour for neighbour, _ in received if neighbour.held]
         for neighbour in self.everyone:
             neighbour.staleness = 0 if neighbour in mixed else neighbour.staleness + 1
         return mixed
 
-    def held(self) -> list[Taken]:
-        """The messages that are held, the newest first."""
+    def held(self) -> list[Received]:
+        """Return the messages that are held, the newest first."""
         held = [(neighbour, neighbour.held) for neighbour in self.everyone if neighbour.held]
         return sorted(held, key=lambda pair: pair[1].time_s, reverse=True)
 

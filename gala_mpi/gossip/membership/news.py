@@ -1,6 +1,6 @@
 """The rules of the membership table: which ranks pass on what is known of all ranks, to whom, and how often.
 
-See `table` for what they are for, and `shared_rows` for a row. All is local.
+See `table` for what they are for, and `shared_rows` for a row.
 """
 
 from __future__ import annotations
@@ -20,18 +20,26 @@ BYTES_PER_S = 2**18
 
 
 def round_s(size: int, neighbours: int, timeout_s: float, row_bytes: int = ROW_BYTES) -> float:
-    """Seconds between two messages of a node of `size` ranks in all, see `table`."""
-    frugal_s, prompt_s = size * row_bytes / BYTES_PER_S, timeout_s / (4 * max(neighbours, 1))
+    """Return the seconds between two messages of a node.
+
+    Args:
+        size: The number of all ranks.
+        neighbours: The number of the node's neighbouring nodes.
+        timeout_s: The silence after which a rank is lost.
+        row_bytes: The size of a rank's row.
+    """
+    frugal_s = size * row_bytes / BYTES_PER_S
+    prompt_s = timeout_s / (4 * max(neighbours, 1))
     return max(SHORTEST_ROUND_S, min(frugal_s, prompt_s))
 
 
 def call_bytes(size: int, row_bytes: int = ROW_BYTES) -> int:
-    """Of a call (`lifeline`): a checksum, and the rows of `size` ranks."""
+    """Return the size of a Put on the fallback ring: a checksum, and the rows of `size` ranks."""
     return 8 + row_bytes * size
 
 
 def standbys_among(ranks_here: int) -> list[int]:
-    """The numbers, on their node, of those that have mailboxes to lead it by, in this order.
+    """Return the numbers, on their node, of those that have mailboxes to lead it by, in this order.
 
     They are far from each other, as what ends several ranks of a node at once mostly ends neighbours.
     """
@@ -39,7 +47,7 @@ def standbys_among(ranks_here: int) -> list[int]:
 
 
 class Standbys:
-    """The graph of messages: standbys send to all standbys of their node's neighbours, and nobody else sends. Local.
+    """The graph of messages: standbys send to all standbys of their node's neighbours, and nobody else sends.
 
     Neighbours are the nodes 1, 2, 4, ... further on, and further back: the survivors of a dead node still meet.
     `leaders` has the lowest rank of each rank's node.
@@ -49,72 +57,77 @@ class Standbys:
         nodes: dict[int, list[int]] = {}
         for rank, leader in enumerate(leaders):
             nodes.setdefault(leader, []).append(rank)
-        self._nodes, names = list(nodes.values()), list(nodes)
+        self._nodes = list(nodes.values())
+        names = list(nodes)
         place = {name: number for number, name in enumerate(names)}
         self._places = [place[leader] for leader in leaders]
 
-    def node_of(self, rank: int) -> list[int]:
-        """The ranks of a rank's node, ascending."""
+    def node_ranks(self, rank: int) -> list[int]:
+        """Return the ranks of a rank's node, ascending."""
         return self._nodes[self._places[rank]]
 
-    def neighbours_of(self, rank: int) -> list[list[int]]:
-        """The standbys of each node that is a neighbour of the rank's own."""
-        place, count = self._places[rank], len(self._nodes)
+    def neighbour_standbys(self, rank: int) -> list[list[int]]:
+        """Return the standbys of each node that is a neighbour of the rank's own."""
+        place = self._places[rank]
+        count = len(self._nodes)
         steps = [1 << bit for bit in range((count - 1).bit_length())]
         places = sorted({(place + sign * step) % count for step in steps for sign in (-1, 1)})
-        return [self._standbys_of(other) for other in places]
+        return [self._node_standbys(other) for other in places]
 
-    def line_of(self, rank: int) -> list[int]:
-        """The ranks of a rank's node in the order in which they lead it: the standbys, then the others."""
-        standbys = self._standbys_of(self._places[rank])
-        return standbys + [other for other in self.node_of(rank) if other not in standbys]
+    def succession(self, rank: int) -> list[int]:
+        """Return the ranks of a rank's node in the order in which they lead it: the standbys, then the others."""
+        standbys = self._node_standbys(self._places[rank])
+        return standbys + [other for other in self.node_ranks(rank) if other not in standbys]
 
-    def lines_after(self, rank: int) -> Iterator[list[int]]:
-        """The line of each other node, round the ring of nodes from the rank's own."""
+    def successions_after(self, rank: int) -> Iterator[list[int]]:
+        """Return the line of each other node, round the ring of nodes from the rank's own."""
         place = self._places[rank]
-        return (self.line_of(ranks[0]) for ranks in self._nodes[place + 1 :] + self._nodes[:place])
+        return (self.succession(ranks[0]) for ranks in self._nodes[place + 1 :] + self._nodes[:place])
 
-    def _standbys_of(self, place: int) -> list[int]:
+    def _node_standbys(self, place: int) -> list[int]:
         ranks = self._nodes[place]
         return [ranks[number] for number in standbys_among(len(ranks))]
 
     def in_neighbours(self, rank: int) -> list[int]:
-        """Ranks that send to `rank`, ascending."""
-        if rank not in self._standbys_of(self._places[rank]):
+        """Return ranks that send to `rank`, ascending."""
+        if rank not in self._node_standbys(self._places[rank]):
             return []
-        return sorted(standby for standbys in self.neighbours_of(rank) for standby in standbys)
+        return sorted(standby for standbys in self.neighbour_standbys(rank) for standby in standbys)
 
     # Each sends to those that it hears from.
     out_neighbours = in_neighbours
 
 
 class Callees:
-    """Whom a leader calls (`lifeline`). A call to a dead rank may never return (`progress_thread`), so it calls few.
+    """The targets of a leader on the fallback ring. A Put to a dead rank may never return, so they are few.
 
-    It calls the leader of the next node that it hears of, unless a mailbox leads there; and only once that rank has
-    given a sign since it was found: the first sign after a silence may be the last that a dead rank gave.
+    A leader sends to the leader of the next node that it hears of, unless a mailbox leads there. It does so only once
+    that rank has given a sign since it was found: the first sign after a silence may be the last that a dead rank gave.
 
     Nodes before that one are silent: dead, or cut off from this one. Where standbys of a neighbour live, they would
-    hear of the node's standbys, and a node without standbys calls by itself. The other nodes are searched: it calls one
-    of their ranks, then ever more, and all within half the timeout. It begins no call to a rank that is lost. It goes
-    on with those that it has begun, so a node that comes back is found.
+    hear of the node's standbys, and a node without standbys sends by itself. The other nodes are searched: the leader
+    sends to one of their ranks, then to ever more, and to all within half the timeout. It begins no Put to a rank that
+    is lost. It keeps sending to those that it has begun with, so a node that comes back is found.
 
-    Where such a call `may_hang`, a search may cost the rank that makes it. There standbys do not search: one that hears
+    Where such a Put `may_hang`, a search may cost the rank that makes it. There standbys do not search: one that hears
     nobody is mostly right. Nor does a rank repeat a search in which the leader before it has fallen silent.
     """
 
     def __init__(self, standbys: Standbys, rank: int, detector: FailureDetector, *, may_hang: bool) -> None:
-        self._standbys, self._rank, self._detector, self._may_hang = standbys, rank, detector, may_hang
+        self._standbys = standbys
+        self._rank = rank
+        self._detector = detector
+        self._may_hang = may_hang
         self._by_mailbox = set(standbys.out_neighbours(rank))
         self._called: set[int] = set()
         # The heartbeats of the next node's ranks when they were found.
         self._found: dict[int, int] = {}
         self._leader: int | None = None
-        self._usual = next(standbys.lines_after(rank), [rank])[0]
+        self._usual = next(standbys.successions_after(rank), [rank])[0]
         self._as_usual = self._usual in self._by_mailbox
 
     def now(self, heartbeats: npt.NDArray[np.int64]) -> list[int]:
-        """The ranks to be called in this round, by the heartbeats (N,) of all."""
+        """Return the ranks to send to in this round, by the heartbeats (N,) of all."""
         if self._as_usual and not self._detector.suspects(self._usual):
             return []
         firm, silent = self._next_node()
@@ -131,21 +144,24 @@ class Callees:
         return sorted(self._called)
 
     def forget(self) -> None:
-        """Begin anew, as this rank leads no more: who was called may be dead when it leads again."""
-        self._called, self._found, self._leader = set(), {}, None
+        """Start anew, as this rank leads no more. Its targets may be dead when it leads again."""
+        self._called = set()
+        self._found = {}
+        self._leader = None
 
     def _next_node(self) -> tuple[list[int], list[list[int]]]:
-        """The unsuspected ranks of the next node that has any; and the lines of the silent nodes before it."""
+        """Return the unsuspected ranks of the next node that has any; and the lines of the silent nodes before it."""
         silent: list[list[int]] = []
-        for line in self._standbys.lines_after(self._rank):
+        for line in self._standbys.successions_after(self._rank):
             if firm := [rank for rank in line if not self._detector.suspects(rank)]:
                 return firm, silent
             silent.append(line)
         return [], silent
 
     def _sought(self, silent: Sequence[Sequence[int]]) -> list[int]:
-        """Those ranks of silent nodes that are due. Standbys come last: they may well be dead."""
-        detector, lost = self._detector, self._detector.exhausted()
+        """Return those ranks of silent nodes that are due. Standbys come last: they may well be dead."""
+        detector = self._detector
+        lost = self._detector.exhausted()
         unheard = [line for line in silent if all(map(detector.suspects, self._standbys.in_neighbours(line[0])))]
         parts = [line[STANDBYS:] for line in unheard] + [line[:STANDBYS] for line in unheard]
         ranks = [rank for part in parts for rank in reversed(part) if not lost[rank] and rank not in self._by_mailbox]
@@ -156,10 +172,12 @@ class Callees:
         return ranks[: int(len(ranks) ** progress)]
 
     def _dares(self, sought: int) -> bool:
-        """Whether this rank is no standby, and none such before it has lived to search for the `sought` rank.
+        """Return whether this rank is no standby, and none such before it has lived to search for the `sought` rank.
 
         That would have begun after a quarter of the timeout; by this rank's looks, a little sooner or later.
         """
-        detector, line = self._detector, self._standbys.line_of(self._rank)
-        place, least_s = line.index(self._rank), detector.silent_s(sought) - detector.timeout_s / 5
+        detector = self._detector
+        line = self._standbys.succession(self._rank)
+        place = line.index(self._rank)
+        least_s = detector.silent_s(sought) - detector.timeout_s / 5
         return place >= STANDBYS and all(detector.silent_s(rank) > least_s for rank in line[STANDBYS:place])

@@ -37,15 +37,21 @@ import numpy.typing as npt
 from gala_mpi.gossip.membership.news import ROW_BYTES, call_bytes
 from gala_mpi.mpi.window import Bytes, Window
 
-HEARTBEAT, FLAGS = 0, 1
+HEARTBEAT = 0
+FLAGS = 1
 
 Rows = npt.NDArray[np.int64]
 
 
 def shared_bytes(number: int, ranks_here: int, size: int, standbys: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
-    """What a rank's part of the window needs: it is the rank of that number on its node, of `ranks_here`.
+    """Return the size of a rank's part of its node's window.
 
-    `standbys` are the numbers of those that have a copy.
+    Args:
+        number: The rank's number on its node.
+        ranks_here: The number of ranks on the node.
+        size: The number of all ranks.
+        standbys: The numbers of the ranks that have a copy of all rows.
+        row_bytes: The size of a rank's row.
     """
     rows = row_bytes * ranks_here
     if ranks_here == size or number not in standbys:
@@ -53,25 +59,26 @@ def shared_bytes(number: int, ranks_here: int, size: int, standbys: Sequence[int
     return rows + ROW_BYTES + row_bytes * size + (call_bytes(size, row_bytes) if number == 0 else 0)
 
 
-def merge(rows: Rows, found: Rows) -> bool:
+def merge(rows: Rows, copy: Rows) -> bool:
     """Take over the rows that are newer; whether there were any."""
-    newer = found[:, HEARTBEAT] > rows[:, HEARTBEAT]
+    newer = copy[:, HEARTBEAT] > rows[:, HEARTBEAT]
     # Rows as single items: to pick them by their numbers takes several times as long.
     whole = np.dtype((np.void, rows.strides[0]))
-    np.copyto(rows.view(whole)[:, 0], found.view(whole)[:, 0], where=newer)
+    np.copyto(rows.view(whole)[:, 0], copy.view(whole)[:, 0], where=newer)
     return bool(np.count_nonzero(newer))
 
 
 class SharedRows:
-    """One rank's hold of them; `window` is shared by the ranks `here`, ascending, and has `shared_bytes` of each.
+    """One rank's access to the rows. `window` is shared by the ranks `here`, ascending, with `shared_bytes` each.
 
-    Local, all of it. The window stays the caller's; nothing is to be called once it is freed.
+    The window stays the caller's. Nothing may be called once it is freed.
     """
 
     def __init__(
         self, window: Window, here: Sequence[int], size: int, standbys: Sequence[int], row_bytes: int = ROW_BYTES
     ) -> None:
-        self._window, self._here = window, np.array(here)
+        self._window = window
+        self._here = np.array(here)
         self._local = _rows(window, 0, 0, len(here), row_bytes)
         # Here lies the version of a copy; the copy begins a cache line further on.
         self._version_at = row_bytes * len(here)
@@ -90,7 +97,8 @@ class SharedRows:
 
     def write(self, row: Rows) -> None:
         """Store this rank's row (8,), and raise its heartbeat."""
-        place, beat = row.nbytes * self._window.rank, int(row[HEARTBEAT])
+        place = row.nbytes * self._window.rank
+        beat = int(row[HEARTBEAT])
         self._window.swap(0, place, -1 - beat)
         self._window.sync()
         self._local[self._window.rank, 1:] = row[1:]
@@ -99,7 +107,7 @@ class SharedRows:
         row[HEARTBEAT] = beat + 1
 
     def leave(self, rows: Rows) -> None:
-        """As a standby: leave all rows (N, 8) for the other ranks of the node."""
+        """Leave all rows (N, 8) for the other ranks of the node. Only a standby does so."""
         me = self._window.rank
         version = self._seen[me]
         self._window.swap(me, self._version_at, -1 - version)
@@ -116,21 +124,21 @@ class SharedRows:
                 self._read_copy(standby, rows)
         heartbeats = self._local[:, HEARTBEAT].copy()
         self._window.sync()
-        found = self._local.copy()
+        copy = self._local.copy()
         self._window.sync()
         # What is below zero is no newer than anything.
         newer = (self._local[:, HEARTBEAT] == heartbeats) & (heartbeats > rows[self._here, HEARTBEAT])
-        rows[self._here[newer]] = found[newer]
+        rows[self._here[newer]] = copy[newer]
 
     def _read_copy(self, standby: int, rows: Rows) -> None:
         version = self._window.load(standby, self._version_at)
         if version <= self._seen[standby]:
             return
         self._window.sync()
-        found = self._copies[standby].copy()
+        copy = self._copies[standby].copy()
         self._window.sync()
         if self._window.load(standby, self._version_at) == version:
-            merge(rows, found)
+            merge(rows, copy)
             self._seen[standby] = version
 
 

@@ -49,13 +49,13 @@ from gala_mpi.mpi.window import PAGE_BYTES, Window
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-# So many times as long as it takes to find the ring, none is looked for again: 0.2 s each time at 4,096 ranks.
+# The ring is not looked for again during this multiple of the time that it took: 0.2 s each time at 4,096 ranks.
 SHARE = 20
 log = logging.getLogger(__name__)
 
 
 class Survivors:
-    """This rank's part in that ring. Making and freeing it are collective; all else is local.
+    """This rank's part in that ring. Making and freeing it are collective.
 
     Raises NoRoomError, on all ranks, if the shared memory of some node has no room for it.
     """
@@ -68,13 +68,12 @@ class Survivors:
         nbytes: int,
         membership: MembershipTable,
     ) -> None:
-        self._rank, self._progress_thread, self._topology, self._membership = (
-            comm.rank,
-            progress_thread,
-            topology,
-            membership,
-        )
-        self._version, self._number = membership.version, 0
+        self._rank = comm.rank
+        self._progress_thread = progress_thread
+        self._topology = topology
+        self._membership = membership
+        self._version = membership.version
+        self._number = 0
         self._look_again_at_s = 0.0
         # The ring's ranks before and after this one, and their heartbeats when they were found.
         self._due: tuple[int | None, int | None] = None, None
@@ -114,24 +113,26 @@ class Survivors:
                 self._topology, self._rank, self._membership.gone, self._progress_thread.leaders
             )
             self._heartbeats = {
-                rank: self._heartbeats.get(rank, self._heartbeat_of(rank)) for rank in self._due if rank is not None
+                rank: self._heartbeats.get(rank, self._heartbeat(rank)) for rank in self._due if rank is not None
             }
             # At the end of a run a rank finishes at nearly each update, and this walks along all edges of those left.
             self._look_again_at_s = time.monotonic() + SHARE * (time.monotonic() - begin_s)
         as_it_is = self.source, None if self.outbox is None else self.outbox.target
-        if self._due == as_it_is or any(self._heartbeat_of(rank) == beat for rank, beat in self._heartbeats.items()):
+        if self._due == as_it_is or any(self._heartbeat(rank) == beat for rank, beat in self._heartbeats.items()):
             return False
         self._turn_to(*self._due)
         return True
 
-    def _heartbeat_of(self, rank: int) -> int:
+    def _heartbeat(self, rank: int) -> int:
         return int(self._membership.rows[rank, HEARTBEAT])
 
     def _turn_to(self, before: int | None, after: int | None) -> None:
         """Hear the rank `before`, and send to the rank `after`, beside the topology's; None for none."""
         if self.outbox is not None:
             self._number = self.outbox.end()
-        self.source, self.inbox, self.outbox = before, None, None
+        self.source = before
+        self.inbox = None
+        self.outbox = None
         for rank, inbox in self._inboxes.items():
             inbox.heed(rank == before)
         if before is not None:
@@ -147,7 +148,7 @@ class Survivors:
                 self._outboxes[after] = self._progress_thread.add(outbox, after)
             self.outbox = self._outboxes[after]
             self.outbox.begin_at(self._number)
-            # Towards the end of a run ranks finish one after another: that is nothing to tell.
+            # Towards the end of a run ranks finish one after another: that is nothing to warn of.
             level = logging.WARNING if self.ranks_are_lost else logging.DEBUG
             log.log(level, "lost or finished ranks have cut the topology: this rank sends to rank %d too", after)
 

@@ -70,7 +70,9 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 # A rank's flags: it is done; it makes long calls in which it cannot poll; it knows by now whether it does.
-FINISHED, MAY_BLOCK, SETTLED = 1, 32, 64
+FINISHED = 1
+MAY_BLOCK = 32
+SETTLED = 64
 CHANCE_S = 1.0
 log = logging.getLogger(__name__)
 
@@ -87,7 +89,8 @@ class MembershipTable:
         self, comm: Intracomm, progress_thread: ProgressThread, timeout_s: float, row_bytes: int = ROW_BYTES
     ) -> None:
         standbys = Standbys(progress_thread.leaders)
-        here, self._neighbours = standbys.node_of(comm.rank), standbys.neighbours_of(comm.rank)
+        here = standbys.node_ranks(comm.rank)
+        self._neighbours = standbys.neighbour_standbys(comm.rank)
         self.rows: Rows = np.zeros((comm.size, row_bytes // WORD_BYTES), np.int64)
         """What this rank knows of each: heartbeat, flags and six words of the layer above, which may change its own."""
         self.mine = self.rows[comm.rank]
@@ -95,7 +98,8 @@ class MembershipTable:
         """For each rank whether it is lost or has finished; a new array whenever that changes."""
         self.version = 0
         """Rises with each change of `gone`."""
-        self._lost, self._meeting = self.gone, False
+        self._lost = self.gone
+        self._meeting = False
         self._progress_thread = progress_thread
         self._detector = FailureDetector(comm.size, timeout_s)
         number = here.index(comm.rank)
@@ -109,9 +113,9 @@ class MembershipTable:
         node.Free()
         self._shared = SharedRows(self._window, here, comm.size, standbys_here, row_bytes)
         self._mailboxes: Mailboxes | None = None
-        self._lifeline: Lifeline | None = None
+        self._fallback: Lifeline | None = None
         if self._neighbours:
-            self._lifeline = Lifeline(
+            self._fallback = Lifeline(
                 Window(comm, call_bytes(comm.size, row_bytes)), self._shared.slot, progress_thread
             )
             try:
@@ -119,12 +123,15 @@ class MembershipTable:
             except NoRoomError:
                 self.free()
                 raise
-        line = standbys.line_of(comm.rank)
-        self._is_standby, self._before = number in standbys_here, line[: line.index(comm.rank)]
+        line = standbys.succession(comm.rank)
+        self._is_standby = number in standbys_here
+        self._before = line[: line.index(comm.rank)]
         self._callees = Callees(standbys, comm.rank, self._detector, may_hang=may_hang_on_the_dead())
         self._round_s = round_s(comm.size, len(self._neighbours), timeout_s, row_bytes)
-        self._next, self._sent_at_s, self._announced_at_s = 0, 0.0, 0.0
-        # Sums of all flags now, when `gone` was found, and when they were told: as flags only rise, so do sums of them.
+        self._next = 0
+        self._sent_at_s = 0.0
+        self._announced_at_s = 0.0
+        # Sums of all flags now, when `gone` was found, and when they were announced: as flags only rise, so do sums of them.
         self._flags = self._settled = self._announced = 0
         self._missing = False
         self.stuck = False
@@ -133,19 +140,20 @@ class MembershipTable:
         """Seconds of silence beyond the timeout that are granted to a rank that may block, or is not settled."""
 
     def blocked(self) -> npt.NDArray[np.bool_]:
-        """For each rank whether it is suspected, but may be within a long call."""
-        flags, detector = self.rows[:, FLAGS], self._detector
+        """Return for each rank whether it is suspected, but may be within a long call."""
+        flags = self.rows[:, FLAGS]
+        detector = self._detector
         may_block = (flags & (MAY_BLOCK | SETTLED) != SETTLED) & (flags & FINISHED == 0)
-        found: npt.NDArray[np.bool_] = may_block & detector.exhausted(-0.75 * detector.timeout_s)
-        return found & ~detector.exhausted(self.longest_block_s)
+        suspected: npt.NDArray[np.bool_] = may_block & detector.exhausted(-0.75 * detector.timeout_s)
+        return suspected & ~detector.exhausted(self.longest_block_s)
 
     def suspects(self, rank: int) -> bool:
-        """Whether a rank's heartbeat is late, without such an excuse."""
+        """Return whether a rank's heartbeat is late, without such an excuse."""
         return self._detector.suspects(rank) and not self.blocked()[rank]
 
     @property
     def lost(self) -> npt.NDArray[np.bool_]:
-        """For each rank whether it counts as lost."""
+        """Whether each rank counts as lost."""
         return self._lost
 
     def publish(self) -> None:
@@ -180,8 +188,8 @@ class MembershipTable:
         """Write this rank's row, read what others have written, and pass it on if that is due."""
         self.publish()
         self._shared.read(self.rows)
-        if self._lifeline is not None:
-            self._lifeline.read(self.rows)
+        if self._fallback is not None:
+            self._fallback.read(self.rows)
             if self._is_standby:
                 self._take()
         now_s = time.monotonic()
@@ -190,9 +198,9 @@ class MembershipTable:
         self._settle()
         if self._leads():
             self._send_if_due(now_s)
-        elif self._lifeline is not None:
+        elif self._fallback is not None:
             self._callees.forget()
-            self._lifeline.call((), self.rows)
+            self._fallback.call((), self.rows)
 
     def announce(self) -> None:
         """Poll, and pass on what is known to all neighbours at once."""
@@ -206,7 +214,7 @@ class MembershipTable:
         self.announce()
 
     def meet(self) -> None:
-        """From now on ranks that are done must be heard too: they poll until all have met."""
+        """Require from now on that finished ranks are heard too. They poll until all have met."""
         self._meeting = True
         # Whoever waits for a rank that leaves now learns from this one all that it waits for.
         self.announce()
@@ -214,11 +222,11 @@ class MembershipTable:
     def _take(self) -> None:
         """Take over the newer rows of messages, and leave them for the others of the node."""
         assert self._mailboxes is not None
-        news = False
+        updated = False
         for inbox in self._mailboxes.inboxes.values():
             if message := inbox.take():
-                news |= merge(self.rows, message.payload.view(np.int64).reshape(self.rows.shape))
-        if news:
+                updated |= merge(self.rows, message.payload.view(np.int64).reshape(self.rows.shape))
+        if updated:
             self._shared.leave(self.rows)
 
     def _settle(self) -> None:
@@ -228,13 +236,16 @@ class MembershipTable:
         finished = self.rows[:, FLAGS] & FINISHED != 0
         lost = self._detector.exhausted() & (~finished | self._meeting) & ~self.blocked()
         self._log_changes(np.flatnonzero(lost & ~self._lost).tolist(), np.flatnonzero(self._lost & ~lost).tolist())
-        self._settled, self._missing = self._flags, bool(lost.any())
-        self._lost, gone = lost, lost | finished
+        self._settled = self._flags
+        self._missing = bool(lost.any())
+        self._lost = lost
+        gone = lost | finished
         if not np.array_equal(gone, self.gone):
-            self.gone, self.version = gone, self.version + 1
+            self.gone = gone
+            self.version = self.version + 1
 
-    def _log_changes(self, missed: list[int], found: list[int]) -> None:
-        """In one line each, though a whole node may be lost at once."""
+    def _log_changes(self, missed: list[int], returned: list[int]) -> None:
+        """Log the lost ranks in one line, and those that are back in another."""
         if missed and self.stuck:
             log.warning("%s, so it continues without %s", STUCK_THREAD, spans(missed))
         elif missed:
@@ -248,12 +259,12 @@ class MembershipTable:
                 them,
                 extra=event("lost", missed),
             )
-        if found:
-            are = "is" if len(found) == 1 else "are"
-            log.warning("%s %s back in the run", spans(found), are, extra=event("back", found))
+        if returned:
+            are = "is" if len(returned) == 1 else "are"
+            log.warning("%s %s back in the run", spans(returned), are, extra=event("back", returned))
 
     def _leads(self) -> bool:
-        """Whether this rank speaks for its node: all before it in the node's line are suspected."""
+        """Return whether this rank sends for its node: all before it in the node's succession are suspected."""
         return bool(self._neighbours) and all(map(self._detector.suspects, self._before))
 
     def _send_if_due(self, now_s: float) -> None:
@@ -272,31 +283,33 @@ class MembershipTable:
         self._send(self._neighbours)
 
     def _send(self, nodes: Sequence[Sequence[int]]) -> None:
-        """Send all rows to some nodes, of which these are the standbys; and to who is to be called."""
-        assert self._mailboxes is not None and self._lifeline is not None
+        """Send all rows to some nodes, of which these are the standbys, and to the targets on the fallback ring."""
+        assert self._mailboxes is not None and self._fallback is not None
         for standbys in nodes if self._is_standby else ():
             firm = [standby for standby in standbys if not self._detector.suspects(standby)]
             for target in firm[:1] or standbys:
                 outbox = self._mailboxes.outboxes[target]
                 outbox.post(self.rows, update=int(self.mine[HEARTBEAT]), time_s=time.time(), agent_steps=0)
-        self._lifeline.call(self._callees.now(self.rows[:, HEARTBEAT]), self.rows)
+        self._fallback.call(self._callees.now(self.rows[:, HEARTBEAT]), self.rows)
 
     def free(self) -> None:
         """Free the windows. Collective, once all have met."""
         # It holds views of the window's memory.
         del self._shared
-        for part in (self._lifeline, self._mailboxes, self._window):
+        for part in (self._fallback, self._mailboxes, self._window):
             if part is not None:
                 part.free()
 
 
 def membership_bytes(rank: int, leaders: Sequence[int], row_bytes: int = ROW_BYTES) -> int:
-    """Bytes of the windows that a rank's table needs; with a progress thread those of mailboxes are a third of it.
+    """Return the size of the windows of a rank's table. With a progress thread, mailboxes need a third of theirs.
 
     `leaders` has the lowest rank of each rank's node.
     """
-    standbys, size = Standbys(leaders), len(leaders)
-    here, sources = standbys.node_of(rank), standbys.in_neighbours(rank)
+    standbys = Standbys(leaders)
+    size = len(leaders)
+    here = standbys.node_ranks(rank)
+    sources = standbys.in_neighbours(rank)
     mailboxes = lay_out([size * row_bytes] * len(sources))[1] if sources else 0
     calls = call_bytes(size, row_bytes) if len(here) < size else 0
     return shared_bytes(here.index(rank), len(here), size, standbys_among(len(here)), row_bytes) + mailboxes + calls

@@ -12,9 +12,9 @@ Written from three parts. All edges go both ways, so each round is symmetric and
                 are fewer than a block has, so each of them mixes with one rank of each block, a different one. With
                 the weight s / S, where s is the size of a block and S = a_l s + R, the mean of those behind is that
                 of all S, and so is that of each block. Then each block averages by its digits once more, while those
-                behind go on in the same way among themselves.
+                behind continue in the same way among themselves.
     factors     N = p q, where p has no prime factor above k + 1, and q no other: p groups of q ranks average inside,
-                then the members of the same number do by their digits. Taken where it has fewer rounds.
+                then the members of the same number do by their digits. Used where it has fewer rounds.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class _Piece:
 
 
 def base_graph(size: int, base: int) -> Rule:
-    """The Base-`base` graph over `size` ranks, of degree base - 1 at most."""
+    """Return the Base-`base` graph over `size` ranks, of degree base - 1 at most."""
     whole = _any_size(size, base)
     smooth, factors = _smooth(size, base)
     part = size // smooth
@@ -49,7 +49,7 @@ def base_graph(size: int, base: int) -> Rule:
 
 
 def _grid(factors: Sequence[int], stride: int = 1, begin: int = 0) -> list[Round]:
-    """One round for each factor: the members from `begin` on whose coordinate alone differs, average."""
+    """Return one round for each factor: the members from `begin` on whose coordinate alone differs, average."""
 
     def along(stride: int, factor: int) -> Round:
         def average(member: int) -> Weights:
@@ -67,13 +67,14 @@ def _grid(factors: Sequence[int], stride: int = 1, begin: int = 0) -> list[Round
 
 
 def _any_size(size: int, base: int) -> list[Round]:
-    """Rounds that bring `size` members to their mean, whatever their number."""
+    """Return rounds that bring `size` members to their mean, whatever their number."""
     parts = _parts(size, base)
     first = max((power + (blocks > 1) for blocks, power in parts), default=0)
     timeline: dict[int, list[_Piece]] = {}
     begin = 0
     for number, (blocks, power) in enumerate(parts):
-        block, digits = base**power, [base] * power
+        block = base**power
+        digits = [base] * power
         end = begin + blocks * block
         own = digits + [blocks] * (blocks > 1)
         for turn, average in enumerate(_grid(own, begin=begin)):
@@ -84,11 +85,11 @@ def _any_size(size: int, base: int) -> list[Round]:
             for later, average in enumerate(_grid(digits, begin=begin), start=turn + 1):
                 timeline.setdefault(later, []).append(_Piece(begin, end, average))
         begin = end
-    return [_all_of(timeline[turn]) for turn in range(len(timeline))]
+    return [_combine(timeline[turn]) for turn in range(len(timeline))]
 
 
 def _parts(size: int, base: int) -> list[tuple[int, int]]:
-    """The digits of `size` that are not 0, the highest first: (digit, its power of the base)."""
+    """Return the digits of `size` that are not 0, the highest first: (digit, its power of the base)."""
     digits = []
     power = 0
     while size:
@@ -100,7 +101,7 @@ def _parts(size: int, base: int) -> list[tuple[int, int]]:
 
 
 def _hand_over(begin: int, blocks: int, block: int, size: int) -> Round:
-    """The members behind the blocks mix with one of each block."""
+    """Return the members behind the blocks mix with one of each block."""
     end = begin + blocks * block
     weight = block / (size - begin)
 
@@ -113,7 +114,7 @@ def _hand_over(begin: int, blocks: int, block: int, size: int) -> Round:
     return mix
 
 
-def _all_of(pieces: Sequence[_Piece]) -> Round:
+def _combine(pieces: Sequence[_Piece]) -> Round:
     def mix(member: int) -> Weights:
         return next((piece.round(member) for piece in pieces if piece.begin <= member < piece.end), {})
 
@@ -121,7 +122,7 @@ def _all_of(pieces: Sequence[_Piece]) -> Round:
 
 
 def _inside(turn: Round, part: int) -> Round:
-    """The round within each group of `part` consecutive members."""
+    """Return the round within each group of `part` consecutive members."""
 
     def mix(member: int) -> Weights:
         begin = member - member % part
@@ -131,9 +132,11 @@ def _inside(turn: Round, part: int) -> Round:
 
 
 def _smooth(size: int, base: int) -> tuple[int, list[int]]:
-    """The largest divisor of `size` without a prime factor above `base`, and factors of it of at most `base`."""
-    smooth, factors = 1, []
+    """Return the largest divisor of `size` without a prime factor above `base`, and factors of it of at most `base`."""
+    smooth = 1
+    factors = []
     while factor := next((factor for factor in range(base, 1, -1) if size % factor == 0), 0):
         factors.append(factor)
-        smooth, size = smooth * factor, size // factor
+        smooth = smooth * factor
+        size = size // factor
     return smooth, factors

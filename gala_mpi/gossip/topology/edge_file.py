@@ -29,7 +29,7 @@ WEIGHT = re.compile(r"""["']weight["']+\s*:\s*(?:np\.\w+\()?["']*([^,)}"']*)""",
 
 
 def edge_rows(path: Path) -> Iterator[tuple[str, list[str]]]:
-    """For each edge its place, for messages, and its cells: source, target and perhaps weight. Raises ConfigError."""
+    """Yield each edge's place, for messages, and its cells: source, target and perhaps weight. Raises ConfigError."""
     try:
         text = read_text(path, LARGEST_BYTES)
         head = text.split("\n", HEAD_LINES)[:HEAD_LINES]

@@ -23,18 +23,18 @@ FORMAT = "an edge `source target`, or `source target weight`"
 
 
 def read_edge_list(path: Path, size: int) -> InWeights:
-    """The graph over `size` ranks in the file at `path`, sources ascending.
+    """Return the graph over `size` ranks in the file at `path`, sources ascending.
 
     Raises ConfigError, which names the file and the line, for anything but a strongly connected graph without
     self loops and duplicates, whose weights are above 0 and leave something to each target's own parameters.
     """
-    found = _weighed(edge_rows(path), size)
-    _check_strongly_connected(str(path), found)
-    return found
+    graph = _weighed(edge_rows(path), size)
+    _check_strongly_connected(str(path), graph)
+    return graph
 
 
 def edges_by_update(edges: Callable[[int], Iterable[Edge]], size: int, period: int) -> list[InWeights]:
-    """The graphs over `size` ranks that `edges(update)` gives at the updates 1 to `period`.
+    """Return the graphs over `size` ranks that `edges(update)` gives at the updates 1 to `period`.
 
     Raises ConfigError as `read_edge_list` does; it is all of these graphs together that must be strongly connected.
     """
@@ -50,25 +50,25 @@ def edges_by_update(edges: Callable[[int], Iterable[Edge]], size: int, period: i
 
 
 def _weighed(edges: Iterable[tuple[str, Sequence[object]]], size: int) -> InWeights:
-    """The graph of these edges, each with its place; sources ascending."""
-    found: list[dict[int, float | None]] = [{} for _ in range(size)]
+    """Return the graph of these edges, each with its place; sources ascending."""
+    graph: list[dict[int, float | None]] = [{} for _ in range(size)]
     totals = [0.0] * size
     weighted: bool | None = None
     for place, words in edges:
         source, target, weight = _parse(words, size, place)
-        if source in found[target]:
+        if source in graph[target]:
             _refuse(place, "each edge once")
         if weighted is not None and weighted != (weight is not None):
             _refuse(place, "a weight on every edge, or on none")
         weighted = weight is not None
-        found[target][source] = weight
+        graph[target][source] = weight
         totals[target] += weight or 0.0
         # Ten times 0.1 is a little less than 1 in binary.
         if totals[target] > 1 - 1e-9:
             _refuse(place, f"weights into rank {target} that sum to less than 1, not {totals[target]:g}")
     return tuple(
         {source: 1 / (1 + len(sources)) if weight is None else weight for source, weight in sorted(sources.items())}
-        for sources in found
+        for sources in graph
     )
 
 
@@ -76,7 +76,8 @@ def _parse(words: Sequence[object], size: int, place: str) -> tuple[int, int, fl
     if len(words) not in (2, 3):
         _refuse(place, f"{FORMAT}, on each line (not an adjacency matrix or list)")
     try:
-        source, target = float(str(words[0])), float(str(words[1]))
+        source = float(str(words[0]))
+        target = float(str(words[1]))
         weight = float(str(words[2])) if len(words) == 3 else None
     except ValueError:
         _refuse(place, f"{FORMAT}, in numbers")
@@ -95,27 +96,28 @@ def _refuse(place: str, allowed: str) -> NoReturn:
     raise ConfigError("topology", place, allowed)
 
 
-def _check_strongly_connected(place: str, found: Sequence[Collection[int]]) -> None:
-    """Rank 0 must reach every rank, and every rank must reach rank 0."""
-    sources = [list(edges) for edges in found]
-    targets: list[list[int]] = [[] for _ in found]
-    for target, edges in enumerate(found):
+def _check_strongly_connected(place: str, graph: Sequence[Collection[int]]) -> None:
+    """Raise ConfigError unless rank 0 reaches every rank, and every rank reaches rank 0."""
+    sources = [list(edges) for edges in graph]
+    targets: list[list[int]] = [[] for _ in graph]
+    for target, edges in enumerate(graph):
         for source in edges:
             targets[source].append(target)
     for edges_of, broken in ((targets, "rank 0 cannot reach rank {}"), (sources, "rank {} cannot reach rank 0")):
-        missed = set(range(len(found))) - reachable(edges_of, 0)
+        missed = set(range(len(graph))) - reachable(edges_of, 0)
         if missed:
-            allowed = f"a strongly connected graph over {len(found)} ranks: {broken.format(min(missed))}"
+            allowed = f"a strongly connected graph over {len(graph)} ranks: {broken.format(min(missed))}"
             hint = "edges are directed: give an undirected edge as both `0 1` and `1 0`"
-            _refuse(place, f"{allowed} ({hint if any(found) else 'there are no edges'})")
+            _refuse(place, f"{allowed} ({hint if any(graph) else 'there are no edges'})")
 
 
 def reachable(neighbours: list[list[int]], start: int) -> set[int]:
-    """The nodes that a walk from `start` along `neighbours` can come to, `start` among them."""
-    seen, frontier = {start}, [start]
+    """Return the nodes that a walk from `start` along `neighbours` can come to, `start` among them."""
+    reached = {start}
+    frontier = [start]
     while frontier:
         for node in neighbours[frontier.pop()]:
-            if node not in seen:
-                seen.add(node)
+            if node not in reached:
+                reached.add(node)
                 frontier.append(node)
-    return seen
+    return reached

@@ -2,7 +2,7 @@
 
 In a round each rank sends one message inside its node, as over a one-peer exponential graph of the node's ranks. Each
 node sends one message to another, as over a one-peer exponential graph of the nodes: whatever the number of ranks and
-of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and news enters a node
+of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and parameters enter a node
 in several places. These ranks lie far apart: if several ranks of a node die at once, they are mostly neighbours.
 
 W = (I + Q) / 2 + b (P - I), where Q moves parameters inside the nodes, and P those of the round's carriers from node to
@@ -22,7 +22,7 @@ BETWEEN_NODES = 0.4
 
 
 def hierarchical(nodes: Sequence[int]) -> Rule:
-    """The rule for ranks r on the node of number `nodes[r]`.
+    """Return the rule for ranks r on the node of number `nodes[r]`.
 
     With one node, or one rank on each, it is one-peer exponential over all ranks.
     """
@@ -41,10 +41,12 @@ def hierarchical(nodes: Sequence[int]) -> Rule:
         return turn * len(group) // period
 
     def moved(rank: int, turn: int, direction: int) -> tuple[int | None, int | None]:
-        """The rank one step on (1) or back (-1): inside the node, and on another one; None where there is none."""
+        """Return the rank one step on (1) or back (-1): inside the node, and on another one; None where there is
+        none."""
         here = number[nodes[rank]]
         group = groups[here]
-        place, inside = group.index(rank), rounds_to_double(len(group))
+        place = group.index(rank)
+        inside = rounds_to_double(len(group))
         mate = group[(place + direction * (1 << turn % inside)) % len(group)] if inside else None
         if place != carrier(group, turn):
             return mate, None
@@ -53,8 +55,8 @@ def hierarchical(nodes: Sequence[int]) -> Rule:
 
     def sources(rank: int, turn: int) -> Weights:
         mate, far = moved(rank, turn, -1)
-        found = {} if mate is None else {mate: 0.5}
-        return found if far is None else {**found, far: BETWEEN_NODES}
+        inside_node = {} if mate is None else {mate: 0.5}
+        return inside_node if far is None else {**inside_node, far: BETWEEN_NODES}
 
     def targets(rank: int, turn: int) -> list[int]:
         return [other for other in moved(rank, turn, 1) if other is not None]

@@ -31,7 +31,7 @@ Values = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class Round:
+class MixingRound:
     """The mixing matrix of one round, by its entries: row by row, each row's own among them."""
 
     columns: npt.NDArray[np.int64]
@@ -39,7 +39,7 @@ class Round:
     starts: npt.NDArray[np.int64]
 
     @classmethod
-    def of(cls, topology: Topology, turn: int) -> Round:
+    def of(cls, topology: Topology, turn: int) -> MixingRound:
         """Ask the rule for every rank."""
         rows = []
         for rank in range(topology.size):
@@ -50,7 +50,7 @@ class Round:
         return cls(columns, np.fromiter((weight for row in rows for weight in row.values()), float), starts)
 
     def mix(self, values: Values) -> Values:
-        """W x for values of all ranks (N, m)."""
+        """Return W x for the values x of all ranks (N, m)."""
         size = len(self.starts)
         if len(self.columns) > DENSE_DEGREE * size:
             matrix = np.zeros((size, size))
@@ -66,7 +66,7 @@ class Round:
 
 
 def spectra(topology: Topology) -> Values:
-    """Of a circulant topology the eigenvalues' moduli in each round, by frequency: (period, N)."""
+    """Return the moduli of a circulant topology's eigenvalues in each round, by frequency: (period, N)."""
     rows = np.zeros((topology.period, topology.size))
     for turn, row in enumerate(rows):
         sources = topology.rule.sources(0, turn)
@@ -76,7 +76,7 @@ def spectra(topology: Topology) -> Values:
 
 
 def effective_neighbours(topology: Topology, gamma: float = GAMMA) -> float:
-    """n_W(gamma), from 1 to the number of ranks; a mean over ranks, and over the rounds of a period.
+    """Return n_W(gamma), from 1 to the number of ranks, as a mean over ranks and over the rounds of a period.
 
     Circulant graphs go through the Fourier transform. Others are exact up to EXACT_RANKS ranks, and estimated beyond,
     within about 3 %.
@@ -84,18 +84,20 @@ def effective_neighbours(topology: Topology, gamma: float = GAMMA) -> float:
     if topology.rule.circulant:
         excess = _of_spectra(spectra(topology), gamma)
     else:
-        rounds = [Round.of(topology, turn) for turn in range(topology.period)]
+        rounds = [MixingRound.of(topology, turn) for turn in range(topology.period)]
         excess = (_of_covariance if topology.size <= EXACT_RANKS else _of_directions)(rounds, gamma)
     # All noise has a part that is common to all ranks, which is as if they shared everything, and one that is not.
     return topology.size / (1 + (1 - gamma) * excess)
 
 
 def _of_spectra(moduli: Values, gamma: float) -> float:
-    """The variance that is not common, summed over ranks, from the eigenvalues in each round; noise has variance 1."""
-    kept, gained = np.ones(moduli.shape[1]), np.zeros(moduli.shape[1])
+    """Return the variance that ranks do not share, summed over them, from each round's eigenvalues, for unit noise."""
+    decay = np.ones(moduli.shape[1])
+    gained = np.zeros(moduli.shape[1])
     for power in moduli**2:
-        kept, gained = kept * gamma * power, (gained * gamma + 1) * power
-    variance = gained / (1 - kept)
+        decay = decay * gamma * power
+        gained = (gained * gamma + 1) * power
+    variance = gained / (1 - decay)
     total = 0.0
     for power in moduli**2:
         variance = (variance * gamma + 1) * power
@@ -103,8 +105,8 @@ def _of_spectra(moduli: Values, gamma: float) -> float:
     return total / len(moduli)
 
 
-def _of_covariance(rounds: list[Round], gamma: float) -> float:
-    """The same from the covariance of all ranks, to which each update adds that of noise without its common part."""
+def _of_covariance(rounds: list[MixingRound], gamma: float) -> float:
+    """Return the variance that ranks do not share, from their covariance, to which each update adds such noise."""
     size = len(rounds[0].starts)
     noise = np.eye(size) - 1 / size
 
@@ -116,32 +118,35 @@ def _of_covariance(rounds: list[Round], gamma: float) -> float:
         return covariance, total / len(rounds)
 
     covariance, _ = one_period(np.zeros_like(noise))
-    kept = np.eye(size)
+    decay = np.eye(size)
     for turn in rounds:
-        kept = math.sqrt(gamma) * turn.mix(kept)
+        decay = math.sqrt(gamma) * turn.mix(decay)
     # The sum of kept^n covariance kept^n^T over all n: each turn doubles the number of terms.
-    while np.abs(kept).max() > SMALLEST_SHARE:
-        covariance = covariance + kept @ covariance @ kept.T
-        kept = kept @ kept
+    while np.abs(decay).max() > SMALLEST_SHARE:
+        covariance = covariance + decay @ covariance @ decay.T
+        decay = decay @ decay
     return one_period(covariance)[1]
 
 
-def _of_directions(rounds: list[Round], gamma: float) -> float:
-    """An estimate of the same: what is left, after each number of updates, of random directions of length sqrt(N)."""
+def _of_directions(rounds: list[MixingRound], gamma: float) -> float:
+    """Estimate the variance that ranks do not share, from what each update leaves of random directions."""
     size = len(rounds[0].starts)
     number = math.ceil(DIRECTIONS / len(rounds))
     total = 0.0
     for begin in range(len(rounds)):
         values = np.random.default_rng(begin).choice([-1.0, 1.0], (size, number))
         values -= values.mean(axis=0)
-        share, update, found = 1.0, begin, 0.0
+        share = 1.0
+        update = begin
+        variance_sum = 0.0
         while True:
             values = rounds[update % len(rounds)].mix(values)
             left = share * float((values**2).sum()) / number
-            found += left
+            variance_sum += left
             # All that follows is less than left / (1 - gamma).
-            if left <= 1e-3 * (1 - gamma) * found:
+            if left <= 1e-3 * (1 - gamma) * variance_sum:
                 break
-            share, update = share * gamma, update + 1
-        total += found
+            share = share * gamma
+            update = update + 1
+        total += variance_sum
     return total / len(rounds)

@@ -1,4 +1,4 @@
-"""Which ranks relay their gradients to each other. Local."""
+"""Which ranks relay their gradients to each other."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ LARGEST_GROUP = 32
 
 
 def relay_group_of(rank: int, nodes: Sequence[int]) -> list[int]:
-    """The relay group of `rank`, where rank r runs on `nodes[r]`: its node, or an even part of a large one."""
+    """Return the relay group of `rank`, where rank r runs on `nodes[r]`: its node, or an even part of a large one."""
     mates = [other for other, node in enumerate(nodes) if node == nodes[rank]]
     groups = math.ceil(len(mates) / LARGEST_GROUP)
     own = mates.index(rank) * groups // len(mates)

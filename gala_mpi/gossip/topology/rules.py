@@ -1,4 +1,4 @@
-"""Rules: graphs told for one rank and one round at a time, in time and memory of that rank's degree. All is local.
+"""Rules: graphs told for one rank and one round at a time, in time and memory of that rank's degree.
 
 A rule has `period` rounds, which follow each other for ever. In each it says whose messages a rank mixes and with what
 weight (the rank's own parameters keep the rest, which is above 0), and to whom the rank sends. A graph that stays the
@@ -35,12 +35,12 @@ class Rule:
 
 
 def rounds_to_double(size: int) -> int:
-    """Rounds in which news that doubles its hearers comes from one of `size` members to all: ceil(log2 size)."""
+    """Return ceil(log2 size): the rounds in which one member reaches all `size`, if each round doubles its reach."""
     return (size - 1).bit_length()
 
 
 def circulant(size: int, rounds: Sequence[Iterable[int]]) -> Rule:
-    """In each round r -> r + step for each of its steps, all with the same weight."""
+    """Return the rule r -> r + step for each step of each round, all with the same weight."""
     steps = [sorted({step % size for step in steps} - {0}) for steps in rounds] or [[]]
     return Rule(
         lambda rank, turn: {(rank - step) % size: 1 / (1 + len(steps[turn])) for step in steps[turn]},
@@ -51,12 +51,12 @@ def circulant(size: int, rounds: Sequence[Iterable[int]]) -> Rule:
 
 
 def exponential(size: int) -> Rule:
-    """R -> r + 2^k for every 2^k < size, all in one round."""
+    """Return the rule r -> r + 2^k for every 2^k < size, all in one round."""
     return circulant(size, [[1 << bit for bit in range(rounds_to_double(size))]])
 
 
 def one_peer_exponential(size: int) -> Rule:
-    """R -> r + 2^k for every 2^k < size, a round each.
+    """Return the rule r -> r + 2^k for every 2^k < size, with a round for each.
 
     Source: Assran et al. 2019 (Stochastic Gradient Push, arXiv:1811.10792), Ying et al. 2021 (arXiv:2110.13363).
     """
@@ -64,7 +64,7 @@ def one_peer_exponential(size: int) -> Rule:
 
 
 def undirected(neighbours: Callable[[int], Collection[int]]) -> Rule:
-    """Everyone with its neighbours, both ways: the weight of an edge is 1 / (1 + the larger degree of its ends)."""
+    """Join each rank with its neighbours, both ways. An edge weighs 1 / (1 + the larger degree of its ends)."""
 
     def sources(rank: int, _turn: int) -> Weights:
         mine = neighbours(rank)
@@ -74,14 +74,14 @@ def undirected(neighbours: Callable[[int], Collection[int]]) -> Rule:
 
 
 def hypercube(size: int) -> Rule:
-    """R <-> r with one bit changed. Raises ConfigError if `size` is no power of two."""
+    """Join the ranks that differ in one bit. Raises ConfigError if `size` is no power of two."""
     if size & (size - 1):
         raise ConfigError("topology", "hypercube", f"a number of ranks that is a power of two, not {size}")
     return undirected(lambda rank: [rank ^ (1 << bit) for bit in range(size.bit_length() - 1)])
 
 
 def torus(size: int) -> Rule:
-    """The four neighbours on the most nearly square grid, row by row."""
+    """Join each rank with its four neighbours on the most nearly square grid, row by row."""
     rows = next(rows for rows in range(math.isqrt(size), 0, -1) if size % rows == 0)
     columns = size // rows
 
@@ -95,12 +95,12 @@ def torus(size: int) -> Rule:
 
 
 def star(size: int) -> Rule:
-    """Every rank <-> rank 0."""
+    """Join every rank with rank 0."""
     return undirected(lambda rank: range(1, size) if rank == 0 else range(1))
 
 
 def in_order(rule: Rule, order: Sequence[int]) -> Rule:
-    """The same graph with rank order[p] in the place of p; `order` has every rank once. Memory: a number a rank."""
+    """Return the same graph with rank order[p] in the place of p. `order` has every rank once."""
     place = {rank: number for number, rank in enumerate(order)}
     return Rule(
         lambda rank, turn: {order[source]: weight for source, weight in rule.sources(place[rank], turn).items()},
@@ -110,7 +110,7 @@ def in_order(rule: Rule, order: Sequence[int]) -> Rule:
 
 
 def table(rounds: Sequence[Sequence[Weights]]) -> Rule:
-    """Graphs of which all edges are known, a round each: `rounds[turn][target][source]`. As large as they are."""
+    """Return the rule of graphs whose edges are all listed, a round each: `rounds[turn][target][source]`."""
     out: list[list[list[int]]] = [[[] for _ in now] for now in rounds]
     for targets, now in zip(out, rounds, strict=True):
         for target, sources in enumerate(now):

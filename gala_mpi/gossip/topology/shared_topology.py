@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 
 def known_here(name: str, comm: Intracomm, nodes: Sequence[str] | None = None) -> Topology | None:
-    """The topology `name` over the ranks of `comm`; None where rank 0 has to tell it. Raises ConfigError. Local."""
+    """Return the topology `name` over `comm`, or None where only rank 0 can read it. Raises ConfigError."""
     return make_topology(name, comm.size, nodes) if name in TOPOLOGIES or comm.rank == 0 else None
 
 
-def told_by_rank_0(name: str, known: Topology | None, comm: Intracomm) -> Topology:
-    """The topology `name`, given what is `known_here` on each rank. Collective."""
+def broadcast_topology(name: str, known: Topology | None, comm: Intracomm) -> Topology:
+    """Return the topology `name` on all ranks, given what is `known_here` on each. Collective."""
     if name in TOPOLOGIES:
         assert known is not None, "every rank knows it"
         return known
@@ -31,10 +31,10 @@ def told_by_rank_0(name: str, known: Topology | None, comm: Intracomm) -> Topolo
 
 
 def topology_on_all_ranks(name: str, comm: Intracomm, nodes: Sequence[str] | None = None) -> Topology:
-    """The topology `name`, which is the same on all ranks of `comm`, over those ranks. Collective.
+    """Return the topology `name`, which is the same on all ranks of `comm`, over those ranks. Collective.
 
     `nodes[r]` names the node that rank r runs on. Raises DisagreementError (a UsageError), on all ranks, if there is
     none.
     """
     known: Topology | None = alike_on_all_ranks(comm, lambda: (known_here(name, comm, nodes), {}))
-    return told_by_rank_0(name, known, comm)
+    return broadcast_topology(name, known, comm)

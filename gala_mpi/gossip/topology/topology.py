@@ -60,7 +60,10 @@ from gala_mpi.gossip.topology.rules import (
     torus,
 )
 
-AUTO, HIERARCHICAL, ONE_PEER, RING = "auto", "hierarchical", "one-peer-exponential", "ring"
+AUTO = "auto"
+HIERARCHICAL = "hierarchical"
+ONE_PEER = "one-peer-exponential"
+RING = "ring"
 # In lockstep a ring of 8 ranks is worth 88 % of them, of 12 it is 75 % (effective neighbours at gamma = 0.99).
 RING_SERVES = 8
 # The effective neighbours of rings, however long they are, at gamma 0.99; of a star there are fewer the larger it is.
@@ -114,7 +117,8 @@ class Topology:
         if in_edges or in_weights or not isinstance(rule, Rule):
             edges = in_edges or (() if isinstance(rule, Rule) else rule)
             rounds = _listed_rounds(size, edges, in_weights or (() if isinstance(mark, str) else mark), rotating)
-            rule, mark = table(rounds), _digest(repr(rounds))
+            rule = table(rounds)
+            mark = _digest(repr(rounds))
         vars(self).update(name=name, size=size, rule=rule, mark=mark)
 
     @property
@@ -128,24 +132,24 @@ class Topology:
         return self.period > 1
 
     def rounds(self, rank: int) -> list[Weights]:
-        """For each round of the period the messages that `rank` mixes in it: source -> weight."""
+        """Return for each round of the period the messages that `rank` mixes in it: source -> weight."""
         return [self.rule.sources(rank, turn) for turn in range(self.period)]
 
     def in_neighbours(self, rank: int) -> tuple[int, ...]:
-        """Ranks that send to `rank`, at whatever update, ascending: the order of the mailboxes in its window."""
+        """Return ranks that send to `rank`, at whatever update, ascending: the order of the mailboxes in its window."""
         return tuple(sorted({source for sources in self.rounds(rank) for source in sources}))
 
     def out_neighbours(self, rank: int) -> tuple[int, ...]:
-        """Ranks that `rank` sends to, at whatever update, ascending."""
+        """Return ranks that `rank` sends to, at whatever update, ascending."""
         turns = range(self.period)
         return tuple(sorted({target for turn in turns for target in self.rule.targets(rank, turn)}))
 
     def targets(self, rank: int, update: int) -> tuple[int, ...]:
-        """Ranks that `rank` sends to at this update (the first is 1), ascending; there may be none."""
+        """Return ranks that `rank` sends to at this update (the first is 1), ascending; there may be none."""
         return tuple(sorted(self.rule.targets(rank, self.turn(update))))
 
     def weights(self, rank: int, update: int = 1) -> tuple[float, tuple[float, ...]]:
-        """Mixing weights of `rank` at this update: its own, and one for each in-neighbour, of sum 1.
+        """Return mixing weights of `rank` at this update: its own, and one for each in-neighbour, of sum 1.
 
         That of an in-neighbour which does not send to it at this update is 0.
         """
@@ -154,14 +158,11 @@ class Topology:
         return 1 - math.fsum(theirs), theirs
 
     def turn(self, update: int) -> int:
-        """The round that an update is in."""
+        """Return the round that an update is in."""
         return (update - 1) % self.period
 
     def mixing_matrix(self, update: int = 1) -> np.ndarray:
-        """W with x <- W x at this update if every message arrives at once: (N, N) float64, row-stochastic.
-
-        As large as all pairs of ranks.
-        """
+        """Return W, with x <- W x at this update if every message arrives at once: (N, N) float64, row-stochastic."""
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
             sources = self.rule.sources(rank, self.turn(update))
@@ -171,7 +172,7 @@ class Topology:
 
     @cached_property
     def in_edges(self) -> tuple[tuple[int, ...], ...]:
-        """In-neighbours of every rank: the whole graph, as large as that is."""
+        """The in-neighbours of every rank, which take as much memory as the whole graph."""
         return tuple(self.in_neighbours(rank) for rank in range(self.size))
 
     @cached_property
@@ -182,14 +183,14 @@ class Topology:
 
     @property
     def digest(self) -> str:
-        """The same on all ranks if their graphs are."""
+        """A hash that is the same on all ranks if their graphs are."""
         return _digest(f"{self.name} {self.size} {self.mark}")
 
 
 def _listed_rounds(
     size: int, in_edges: Sequence[Sequence[int]], in_weights: Sequence[Sequence[float]], rotating: bool
 ) -> list[list[Weights]]:
-    """`rounds[turn][target][source]` of a graph that is given as lists."""
+    """Return `rounds[turn][target][source]` of a graph that is given as lists."""
     if len(in_edges) != size or [*map(len, in_edges)] != [*map(len, in_weights)]:
         raise ValueError(f"in_edges and in_weights need a row for each of {size} ranks, and a weight for each edge")
     graph = [dict(zip(*row, strict=True)) for row in zip(in_edges, in_weights, strict=True)]
@@ -203,7 +204,8 @@ def _listed_rounds(
 
 
 def mixing_weights(rounds: Sequence[Mapping[int, float]], heard: Sequence[tuple[int, int]]) -> list[float]:
-    """The weights of messages that a mix finds, each of (source, its update); the rank's own parameters keep the rest.
+    """Return the weights of messages that a mix finds, each of (source, its update); the rank's own parameters keep the
+    rest.
 
     `rounds` are those of the rank, from `Topology.rounds`. Messages of one round have the weights of that round. If
     ranks are out of step, a mix may find messages of several rounds. A round whose messages weigh t alone then counts
@@ -212,8 +214,8 @@ def mixing_weights(rounds: Sequence[Mapping[int, float]], heard: Sequence[tuple[
     if len(rounds) == 1:
         return [rounds[0][source] for source, _ in heard]
     if len(heard) == 1:
-        return [rounds[_turn_of(rounds, *heard[0])][heard[0][0]]]
-    turns = [_turn_of(rounds, source, update) for source, update in heard]
+        return [rounds[_find_turn(rounds, *heard[0])][heard[0][0]]]
+    turns = [_find_turn(rounds, source, update) for source, update in heard]
     totals: dict[int, float] = {}
     for turn, (source, _) in zip(turns, heard, strict=True):
         totals[turn] = totals.get(turn, 0.0) + rounds[turn][source]
@@ -223,14 +225,14 @@ def mixing_weights(rounds: Sequence[Mapping[int, float]], heard: Sequence[tuple[
     return [own * rounds[turn][source] / (1 - totals[turn]) for turn, (source, _) in zip(turns, heard, strict=True)]
 
 
-def _turn_of(rounds: Sequence[Mapping[int, float]], source: int, update: int) -> int:
-    """The round of a message. A rank's last goes to all its out-neighbours: then the first in which it sends here."""
+def _find_turn(rounds: Sequence[Mapping[int, float]], source: int, update: int) -> int:
+    """Return a message's round. A rank's last message goes to all, and counts for the first round with this edge."""
     turn = (update - 1) % len(rounds)
     return turn if source in rounds[turn] else next(turn for turn, now in enumerate(rounds) if source in now)
 
 
 def chosen(size: int, nodes: Sequence[str] | None = None) -> str:
-    """What `auto` stands for with so many ranks, of which rank r runs on `nodes[r]`.
+    """Return what `auto` stands for with `size` ranks, of which rank r runs on `nodes[r]`.
 
     A ring as long as it serves. Then one message an update for each rank, and between nodes one for each node.
 
@@ -246,12 +248,12 @@ def chosen(size: int, nodes: Sequence[str] | None = None) -> str:
 
 
 def called(asked: str, topology: Topology) -> str:
-    """The name of what was asked for as `asked`, which it tells too where that is another one."""
+    """Return the topology's name, followed by the name that was `asked` for if that is another one."""
     return topology.name if asked == topology.name else f"{topology.name} ({asked})"
 
 
 def warning_of(topology: Topology) -> str | None:
-    """What speaks against this topology at its size, if anything does."""
+    """Return a warning if this topology mixes slowly at its size."""
     gains = RING_GAINS.get(topology.name)
     if gains is None or topology.size < RING_WARNING_FROM * gains / RING_GAINS[RING]:
         return None
@@ -262,7 +264,7 @@ def warning_of(topology: Topology) -> str | None:
 
 
 def make_topology(name: str, size: int, nodes: Sequence[str] | None = None) -> Topology:
-    """The topology `name` over `size` ranks: a kind, or the path of an edge list. Local.
+    """Return the topology `name` over `size` ranks: a kind, or the path of an edge list.
 
     `nodes[r]` names the node that rank r runs on; without it all ranks are taken to be on one. `auto` gives what it
     stands for, under that one's name. Raises ConfigError for a name that is not known, a size that the topology cannot
@@ -274,8 +276,8 @@ def make_topology(name: str, size: int, nodes: Sequence[str] | None = None) -> T
         name = chosen(size, nodes)
     if name in TOPOLOGIES:
         # Nodes in the order of their first ranks.
-        found = {node: number for number, node in enumerate(dict.fromkeys(nodes or [""]))}
-        numbers = [found[node] for node in nodes or [""] * size]
+        node_numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes or [""]))}
+        numbers = [node_numbers[node] for node in nodes or [""] * size]
         if name == HIERARCHICAL:
             return Topology(name, size, hierarchical(numbers), _digest(repr(numbers)))
         order = sorted(range(size), key=numbers.__getitem__)
@@ -293,12 +295,12 @@ def make_topology(name: str, size: int, nodes: Sequence[str] | None = None) -> T
 
 
 def with_edges(name: str, in_weights: Sequence[Weights]) -> Topology:
-    """A graph of which all edges are known, as a file has them: `in_weights[target][source]`. Local."""
+    """Return a graph of which all edges are known, as a file has them: `in_weights[target][source]`."""
     return Topology(name, len(in_weights), table([in_weights]), _digest(repr(in_weights)))
 
 
 def make_changing_topology(edges: Callable[[int], Iterable[Edge]], size: int, period: int) -> Topology:
-    """A topology over `size` ranks that is `edges(update)` at each update from 1 to `period`, and then again. Local.
+    """Return a topology over `size` ranks that is `edges(update)` at each update from 1 to `period`, and then again.
 
     `edges` gives (source, target), or (source, target, weight) for each edge, as a line of an edge list does; a rank
     may send to nobody at an update. It must be the same function on all ranks. As every rank has a mailbox for each

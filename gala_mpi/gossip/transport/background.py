@@ -53,7 +53,7 @@ from gala_mpi.gossip.transport.mailbox import (
     About,
     Message,
     fill,
-    message_of,
+    make_message,
     whole_pages,
 )
 from gala_mpi.mpi.window import PAGE_BYTES, WORD_BYTES, Bytes, Pending, Window
@@ -73,7 +73,7 @@ class DevicePayload(NamedTuple):
     digest: int
 
 
-class Snapshot:
+class MessageBuffer:
     """A message in this rank's own memory: the header, the payload, and the number again behind it.
 
     The number behind the payload lands last where the network keeps an order: it saves looks at half a message.
@@ -93,12 +93,12 @@ class Snapshot:
 
     @property
     def nbytes(self) -> int:
-        """Of the payload."""
+        """The size of the payload."""
         return int(self.header["nbytes"][0])
 
     @property
     def number(self) -> int:
-        """The message's, from 1 on; 0 for none."""
+        """The message's number, from 1 on, or 0 for none."""
         return int(self.header["number"][0])
 
     @property
@@ -108,7 +108,7 @@ class Snapshot:
 
     @property
     def payload(self) -> Bytes:
-        """A view."""
+        """A view of the payload."""
         return self.memory[HEADER_BYTES : HEADER_BYTES + self.nbytes]
 
     def clear(self) -> None:
@@ -117,7 +117,7 @@ class Snapshot:
             self._pages.madvise(mmap.MADV_DONTNEED)
 
     def sealed(self) -> Bytes:
-        """The whole message, ready to be sent."""
+        """Return the whole message, ready to be sent."""
         end = HEADER_BYTES + self.nbytes
         self.header["checksum"] = _native.checksum(self.payload, self._seed())
         self.memory[end : end + WORD_BYTES] = self.header["number"].view(np.uint8)
@@ -131,7 +131,8 @@ class Snapshot:
         self.header["checksum"] = self._seed() ^ self.on_device.digest
         yield [window.start_put_from(self.on_device.address(), self.nbytes, target, slot + HEADER_BYTES)]
         # No order is needed. But small Puts would overtake the large one, and the receiver would look in vain.
-        number, end = self.header["number"].view(np.uint8), slot + HEADER_BYTES + self.nbytes
+        number = self.header["number"].view(np.uint8)
+        end = slot + HEADER_BYTES + self.nbytes
         yield [window.start_put(number, target, end), window.start_put(self.memory[:HEADER_BYTES], target, slot)]
 
     def copy_whole(self, slot: Bytes, number: int, capacity: int) -> bool:
@@ -145,18 +146,20 @@ class Snapshot:
             return False
         if self.from_device:
             self.payload[:] = slot[HEADER_BYTES:end]
-            found = self._seed() ^ _native.digest(self.payload)
+            checksum = self._seed() ^ _native.digest(self.payload)
         else:
-            found = _native.checked_copy(slot[HEADER_BYTES:end], self.payload, self._seed())
-        return found == int(self.header["checksum"][0])
+            checksum = _native.checked_copy(slot[HEADER_BYTES:end], self.payload, self._seed())
+        return checksum == int(self.header["checksum"][0])
 
     def _seed(self) -> int:
-        """Takes the header into the checksum, but for that itself, and the attempt, which a late word may change."""
+        """Return the header's checksum, without that field itself and without the attempt, which a late word may
+        change.
+        """
         return _native.checksum(self.memory[:SEALED_BYTES])
 
 
 def slot_bytes(capacity: int) -> int:
-    """Of a message with a payload of at most `capacity` bytes."""
+    """Return the size of a slot for a payload of at most `capacity` bytes."""
     return HEADER_BYTES + capacity + WORD_BYTES
 
 
@@ -173,7 +176,8 @@ class MailboxEnd:
 
     def fail(self) -> None:
         """Note that MPI has raised an error for it. What was under way is so no more."""
-        self.failed, self._puts = True, []
+        self.failed = True
+        self._puts = []
 
     def look(self) -> None:
         """See what has come to pass, without starting anything."""
@@ -189,7 +193,7 @@ class MailboxEnd:
         return self._window
 
     def settled(self) -> bool:
-        """Whether no Put is under way: its memory may change, and it may not have arrived."""
+        """Return whether no Put is under way: its memory may change, and it may not have arrived."""
         while self._puts and self._puts[-1].Test():
             self._puts.pop()
         return not self._puts
@@ -204,21 +208,23 @@ class BackgroundOutbox(MailboxEnd):
 
     def __init__(self, window: Window, target: int, slot: int, answer: int, capacity: int) -> None:
         super().__init__(window)
-        self.target, self._slot, self._capacity = target, slot, capacity
+        self.target = target
+        self._slot = slot
+        self._capacity = capacity
         self._answer = window.memory(answer, WORD_BYTES).view(np.int64)
         self._number = 0
         self._lock = threading.Lock()
-        self.snapshots = [Snapshot(capacity) for _ in range(3)]
+        self.snapshots = [MessageBuffer(capacity) for _ in range(3)]
         self._spare, *self._free = self.snapshots
-        self._waiting: Snapshot | None = None
-        self._in_flight: Snapshot | None = None
+        self._waiting: MessageBuffer | None = None
+        self._in_flight: MessageBuffer | None = None
         self._steps: Iterator[list[Pending]] = iter(())
         self._sent_at_s = 0.0
         self._attempt = 0
         self._ended = False
 
     @property
-    def spare(self) -> Snapshot:
+    def spare(self) -> MessageBuffer:
         """The snapshot that the next message is to be in."""
         return self._spare
 
@@ -240,7 +246,9 @@ class BackgroundOutbox(MailboxEnd):
             self._spare = self._free.pop()
 
     def publish_from_device(self, payload: DevicePayload, nbytes: int, about: About) -> None:
-        """The same with a payload that belongs to the `spare` snapshot, and stays as it is until that is so again."""
+        """Publish a payload on a device. It belongs to the `spare` snapshot, and must not change until that is spare
+        again.
+        """
         self._spare.on_device = payload
         flagged: About = {**about, "wire": about.get("wire", 0) | FROM_DEVICE}
         self.publish(nbytes, **flagged)
@@ -264,9 +272,10 @@ class BackgroundOutbox(MailboxEnd):
         return self._number
 
     def begin_at(self, number: int) -> None:
-        """Go on after `end`, with numbers above this one. For the learner."""
+        """Resume after `end`, with numbers above this one. The learner's thread calls it."""
         with self._lock:
-            self._number, self._ended = max(number, self._number), False
+            self._number = max(number, self._number)
+            self._ended = False
 
     @property
     def pending(self) -> bool:
@@ -294,7 +303,8 @@ class BackgroundOutbox(MailboxEnd):
             return
         if self._in_flight is None:
             with self._lock:
-                self._in_flight, self._waiting = self._waiting, None
+                self._in_flight = self._waiting
+                self._waiting = None
         else:
             self._puts = next(self._steps, [])
             if self._puts or time.monotonic() - self._sent_at_s < REPEAT_AFTER_S:
@@ -316,19 +326,22 @@ class BackgroundInbox(MailboxEnd):
 
     def __init__(self, window: Window, source: int, slot: int, answer: int, capacity: int) -> None:
         super().__init__(window)
-        self._source, self._answer, self._capacity = source, answer, capacity
+        self._source = source
+        self._answer = answer
+        self._capacity = capacity
         self._slot = window.memory(slot, slot_bytes(capacity))
         self._next = self._slot[:HEADER_BYTES].view(HEADER)["number"]
         self._attempt = self._slot[:HEADER_BYTES].view(HEADER)["attempt"]
         self._lock = threading.Lock()
-        self._spare = Snapshot(capacity)
-        self._free = [Snapshot(capacity), Snapshot(capacity)]
-        self._waiting: Snapshot | None = None
-        self._held: Snapshot | None = None
+        self._spare = MessageBuffer(capacity)
+        self._free = [MessageBuffer(capacity), MessageBuffer(capacity)]
+        self._waiting: MessageBuffer | None = None
+        self._held: MessageBuffer | None = None
         self._taken = 0
         self._answered = np.zeros(1, np.int64)
         # The attempt that was answered, or is to be.
-        self._attempt_seen, self._answer_again = 0, False
+        self._attempt_seen = 0
+        self._answer_again = False
         self._pause_s = self._look_again_at_s = 0.0
         self._passed_over = (0, 0)
         self._heeded = True
@@ -342,11 +355,11 @@ class BackgroundInbox(MailboxEnd):
                 self._held = None
 
     def fresh(self) -> bool:
-        """Whether a message waits that was not taken yet."""
+        """Return whether a message waits that was not taken yet."""
         return self._waiting is not None
 
     def take(self) -> Message | None:
-        """The newest message, or None if none came since the last `take`.
+        """Return the newest message, or None if none came since the last `take`.
 
         The message taken before is valid until then.
         """
@@ -355,19 +368,22 @@ class BackgroundInbox(MailboxEnd):
                 return None
             if self._held is not None:
                 self._free.append(self._held)
-            self._held, self._waiting = self._waiting, None
-        return message_of(self._held.header[0].item(), self._held.payload)
+            self._held = self._waiting
+            self._waiting = None
+        return make_message(self._held.header[0].item(), self._held.payload)
 
     def look(self) -> None:
         """Take the message in the slot, if there is a new one and it is whole."""
         self._window.sync()
-        number, attempt = int(self._next[0]), int(self._attempt[0])
+        number = int(self._next[0])
+        attempt = int(self._attempt[0])
         if not self._heeded:
             self.pass_over()
         if (number, attempt) == self._passed_over:
             return
         if number == self._taken > 0 and attempt != self._attempt_seen:
-            self._attempt_seen, self._answer_again = attempt, True
+            self._attempt_seen = attempt
+            self._answer_again = True
         if number <= self._taken or time.monotonic() < self._look_again_at_s:
             return
         if not (self._spare.copy_whole(self._slot, number, self._capacity) and self._spare.sender == self._source):
@@ -375,8 +391,10 @@ class BackgroundInbox(MailboxEnd):
             self._pause_s = min(2 * self._pause_s + 1e-3, LONGEST_PAUSE_S)
             self._look_again_at_s = time.monotonic() + self._pause_s
             return
-        self._taken, self._pause_s = number, 0.0
-        self._attempt_seen, self._answer_again = attempt, False
+        self._taken = number
+        self._pause_s = 0.0
+        self._attempt_seen = attempt
+        self._answer_again = False
         with self._lock:
             if self._waiting is not None:
                 self._free.append(self._waiting)
@@ -397,17 +415,19 @@ class BackgroundInbox(MailboxEnd):
     def start(self) -> None:
         """Answer the message that was taken last, if it is not answered, or its sender has not seen that."""
         if self.settled() and (self._answer_again or self._answered[0] != self._taken):
-            self._answered[0], self._answer_again = self._taken, False
+            self._answered[0] = self._taken
+            self._answer_again = False
             self._puts = [self._window.start_put(self._answered, self._source, self._answer)]
 
 
 def lay_out(capacities: Sequence[int], receivers: int) -> tuple[list[int], list[int], int]:
-    """Where a rank's slots lie, one of each capacity, and the answers of its `receivers`; and the bytes in all.
+    """Return where a rank's slots lie, one of each capacity, and the answers of its `receivers`; and the bytes in all.
 
     A slot begins so that its payload lies on a page; an answer has a cache line of its own.
     """
     answers = [CACHE_LINE_BYTES * index for index in range(receivers)]
-    offset, slots = whole_pages(CACHE_LINE_BYTES * receivers), []
+    offset = whole_pages(CACHE_LINE_BYTES * receivers)
+    slots = []
     for capacity in capacities:
         slots.append(offset + PAGE_BYTES - HEADER_BYTES)
         offset += PAGE_BYTES + whole_pages(capacity + WORD_BYTES)

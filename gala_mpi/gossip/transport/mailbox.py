@@ -65,7 +65,7 @@ NBYTES = list(HEADER.fields or ()).index("nbytes")
 
 
 @dataclass(frozen=True)
-class Place:
+class MailboxPlace:
     """Where a mailbox lies in its window, in bytes; a slot's header ends where its page-aligned payload begins."""
 
     control: int
@@ -78,20 +78,20 @@ class Place:
             raise ValueError(f"payload of {nbytes} bytes exceeds the capacity of {self.capacity}")
 
 
-def lay_out(capacities: Sequence[int]) -> tuple[list[Place], int]:
-    """Places of mailboxes with the given payload capacities, and the bytes that they need in all."""
+def lay_out(capacities: Sequence[int]) -> tuple[list[MailboxPlace], int]:
+    """Return places of mailboxes with the given payload capacities, and the bytes that they need in all."""
     offset = whole_pages(CACHE_LINE_BYTES * len(capacities))
     places = []
     for index, capacity in enumerate(capacities):
         stride = PAGE_BYTES + whole_pages(capacity)
         first, second, third = (offset + slot * stride + PAGE_BYTES for slot in range(SLOTS))
-        places.append(Place(CACHE_LINE_BYTES * index, (first, second, third), capacity))
+        places.append(MailboxPlace(CACHE_LINE_BYTES * index, (first, second, third), capacity))
         offset += SLOTS * stride
     return places, offset
 
 
 def whole_pages(nbytes: int) -> int:
-    """So many bytes, rounded up to pages."""
+    """Round `nbytes` up to whole pages."""
     return -(-nbytes // PAGE_BYTES) * PAGE_BYTES
 
 
@@ -113,8 +113,8 @@ class Message(NamedTuple):
         return not len(self.payload) and not self.wire & ON_DEVICE
 
 
-def message_of(header: tuple[Any, ...], payload: Bytes) -> Message:
-    """A message as an inbox gives it out; the values of its header in their order."""
+def make_message(header: tuple[Any, ...], payload: Bytes) -> Message:
+    """Return a message as an inbox gives it out; the values of its header in their order."""
     update, time_s, agent_steps, sender, wire, last, _, number, _, _ = header
     return Message(sender, number, update, time_s, agent_steps, wire, bool(last), payload)
 
@@ -130,8 +130,17 @@ class About(TypedDict, total=False):
 
 
 def fill(header: npt.NDArray[np.void], sender: int, number: int, nbytes: int, about: About) -> None:
-    """Write a header (1,), without an attempt and a checksum, which `background` has."""
-    wire, last = about.get("wire", 0), about.get("last", False)
+    """Write a header, without the attempt and the checksum, which only background delivery has.
+
+    Args:
+        header: An array (1,) of type HEADER.
+        sender: The sending rank.
+        number: The message's number in its mailbox.
+        nbytes: The size of the payload.
+        about: The other fields.
+    """
+    wire = about.get("wire", 0)
+    last = about.get("last", False)
     header[0] = (about["update"], about["time_s"], about["agent_steps"], sender, wire, last, nbytes, number, 0, 0)
 
 
@@ -148,7 +157,7 @@ class Delivery(Protocol):
         """Whether a message waits or is on its way."""
 
     def slot(self, nbytes: int) -> Bytes | None:
-        """Where to write the payload of the next message, if that can be done by stores; nothing else reads it.
+        """Return where to write the payload of the next message, if that can be done by stores; nothing else reads it.
 
         Raises ValueError if `nbytes` exceed the capacity.
         """
@@ -161,13 +170,15 @@ class Delivery(Protocol):
 
 
 class Outbox:
-    """The sending end of a mailbox in the window of rank `target`; see `Delivery`. All calls are local.
+    """The sending end of a mailbox in the window of rank `target`; see `Delivery`.
 
     `last` tells the receiver that no further message will come.
     """
 
-    def __init__(self, window: Window, target: int, place: Place) -> None:
-        self._window, self.target, self._place = window, target, place
+    def __init__(self, window: Window, target: int, place: MailboxPlace) -> None:
+        self._window = window
+        self.target = target
+        self._place = place
         self._back = self._number = 0
         self._header = np.zeros(1, HEADER)
 
@@ -204,13 +215,14 @@ class Outbox:
 
 
 class Inbox:
-    """The receiving end of a mailbox in this rank's own window. All calls are local.
+    """The receiving end of a mailbox in this rank's own window.
 
     Making it sets the control word, so a barrier must lie between that and the sender's first post.
     """
 
-    def __init__(self, window: Window, place: Place) -> None:
-        self._window, self._place = window, place
+    def __init__(self, window: Window, place: MailboxPlace) -> None:
+        self._window = window
+        self._place = place
         self._front = 2
         window.swap(window.rank, place.control, 1)
 
@@ -220,11 +232,11 @@ class Inbox:
         return self._front
 
     def fresh(self) -> bool:
-        """Whether a message waits that was not taken yet."""
+        """Return whether a message waits that was not taken yet."""
         return bool(self._window.load(self._window.rank, self._place.control) & FRESH)
 
     def take(self) -> Message | None:
-        """The newest message, or None if none came since the last `take`.
+        """Return the newest message, or None if none came since the last `take`.
 
         The message taken before is valid until then.
         """
@@ -237,11 +249,11 @@ class Inbox:
         slot = self._place.slots[self._front]
         memory = self._window.memory(slot - HEADER.itemsize, HEADER.itemsize + self._place.capacity)
         header = np.ndarray((), HEADER, memory).item()
-        return message_of(header, memory[HEADER.itemsize : HEADER.itemsize + header[NBYTES]])
+        return make_message(header, memory[HEADER.itemsize : HEADER.itemsize + header[NBYTES]])
 
 
-def _views(window: Window, owner: int, place: Place) -> tuple[memoryview, list[memoryview], list[Bytes]]:
-    """The control word, the headers and the payloads of a mailbox in shared memory."""
+def _views(window: Window, owner: int, place: MailboxPlace) -> tuple[memoryview, list[memoryview], list[Bytes]]:
+    """Return the control word, the headers and the payloads of a mailbox in shared memory."""
     memory = window.shared_memory(owner, 0, place.slots[-1] + place.capacity)
     assert memory is not None
     headers = [memory[slot - HEADER.itemsize : slot].data for slot in place.slots]
@@ -255,7 +267,7 @@ def _views(window: Window, owner: int, place: Place) -> tuple[memoryview, list[m
 class SharedOutbox(Outbox):
     """An `Outbox` in a shared window, which makes no call of MPI."""
 
-    def __init__(self, window: Window, target: int, place: Place) -> None:
+    def __init__(self, window: Window, target: int, place: MailboxPlace) -> None:
         super().__init__(window, target, place)
         self._control, self._headers, self._payloads = _views(window, target, place)
 
@@ -275,9 +287,9 @@ class SharedOutbox(Outbox):
 
 
 class SharedInbox(Inbox):
-    """Likewise an `Inbox`."""
+    """An `Inbox` in a shared window, which makes no call of MPI."""
 
-    def __init__(self, window: Window, place: Place) -> None:
+    def __init__(self, window: Window, place: MailboxPlace) -> None:
         super().__init__(window, place)
         self._control, self._headers, self._payloads = _views(window, window.rank, place)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from gala_mpi.gossip.transport import background
 from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
-from gala_mpi.gossip.transport.mailbox import Delivery, Inbox, Outbox, Place, SharedInbox, SharedOutbox, lay_out
+from gala_mpi.gossip.transport.mailbox import Delivery, Inbox, MailboxPlace, Outbox, SharedInbox, SharedOutbox, lay_out
 from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def gossip_bytes(nbytes: int, inline: int, carried: int) -> int:
-    """Size of the windows of a rank of gossip, for messages of `nbytes`, in bytes. Local.
+    """Return size of the windows of a rank of gossip, for messages of `nbytes`, in bytes.
 
     By the number of in-neighbours whose messages come inline, and of those that a progress thread carries; and with the
     slot that is for survivors.
@@ -30,10 +30,10 @@ class Graph(Protocol):
     """Who sends to whom, asked for one rank at a time; the same on all ranks. A Topology is one."""
 
     def in_neighbours(self, rank: int) -> Sequence[int]:
-        """Ranks that send to `rank`, ascending."""
+        """Return ranks that send to `rank`, ascending."""
 
     def out_neighbours(self, rank: int) -> Sequence[int]:
-        """Ranks that `rank` sends to, ascending."""
+        """Return ranks that `rank` sends to, ascending."""
 
 
 class Mailboxes:
@@ -48,11 +48,15 @@ class Mailboxes:
     """
 
     def __init__(self, comm: Intracomm, progress_thread: ProgressThread, graph: Graph, nbytes: int) -> None:
-        self._rank, self._nbytes, self._progress_thread, self._graph = comm.rank, nbytes, progress_thread, graph
+        self._rank = comm.rank
+        self._nbytes = nbytes
+        self._progress_thread = progress_thread
+        self._graph = graph
         self._windows: list[Window] = []
         self.inboxes: dict[int, Inbox | BackgroundInbox] = {}
         self.outboxes: dict[int, Delivery] = {}
-        near, far = self._some_are(comm, near=True), self._some_are(comm, near=False)
+        near = self._some_are(comm, near=True)
+        far = self._some_are(comm, near=False)
         far_bytes = (
             self._background_places(comm.rank)[2] if progress_thread.needed else self._places(comm.rank, near=False)[1]
         )
@@ -72,7 +76,7 @@ class Mailboxes:
         comm.Barrier()
 
     def _some_are(self, comm: Intracomm, *, near: bool) -> bool:
-        """Whether any rank has such an edge. Collective."""
+        """Return whether any rank has such an edge. Collective."""
         return bool(comm.allreduce(len(self._sources(comm.rank, near=near))))
 
     def _sources(self, rank: int, *, near: bool) -> list[int]:
@@ -85,20 +89,23 @@ class Mailboxes:
             target for target in self._graph.out_neighbours(rank) if self._progress_thread.near(rank, target) == near
         ]
 
-    def _places(self, rank: int, *, near: bool) -> tuple[dict[int, Place], int]:
-        """Where the mailboxes of a rank's in-neighbours lie in its window, if none is carried; and the bytes in all."""
+    def _places(self, rank: int, *, near: bool) -> tuple[dict[int, MailboxPlace], int]:
+        """Return the places of a rank's inline mailboxes in its window, by in-neighbour, and the bytes in all."""
         sources = self._sources(rank, near=near)
-        found, total_bytes = lay_out([self._nbytes] * len(sources))
-        return dict(zip(sources, found, strict=True)), total_bytes
+        places, total_bytes = lay_out([self._nbytes] * len(sources))
+        return dict(zip(sources, places, strict=True)), total_bytes
 
     def _background_places(self, rank: int) -> tuple[dict[int, int], dict[int, int], int]:
-        """Where slots of in-neighbours and answers of out-neighbours lie in a rank's window; and the bytes in all."""
-        sources, targets = self._sources(rank, near=False), self._targets(rank, near=False)
+        """Return the places of slots and answers in a rank's window, by neighbour, and the bytes in all."""
+        sources = self._sources(rank, near=False)
+        targets = self._targets(rank, near=False)
         slots, answers, total_bytes = background.lay_out([self._nbytes] * len(sources), len(targets))
         return dict(zip(sources, slots, strict=True)), dict(zip(targets, answers, strict=True)), total_bytes
 
     def _open(self, comm: Intracomm, number: Callable[[int], int], *, near: bool) -> None:
-        """Mailboxes that the learner itself writes, in a window over `comm`, where a rank has that number."""
+        """Open the mailboxes that the learner itself writes, in a window over `comm`, where a rank has that
+        `number`.
+        """
         places, total_bytes = self._places(self._rank, near=near)
         window = Window(comm, total_bytes, shared=near)
         self._windows.append(window)
@@ -109,7 +116,7 @@ class Mailboxes:
             self.outboxes[target] = outbox(window, number(target), self._places(target, near=near)[0][self._rank])
 
     def _open_background(self, comm: Intracomm) -> None:
-        """Mailboxes that the progress thread carries."""
+        """Open the mailboxes that the progress thread carries."""
         slots, answers, total_bytes = self._background_places(self._rank)
         window = Window(comm, total_bytes, targets={*slots, *answers})
         self._windows.append(window)

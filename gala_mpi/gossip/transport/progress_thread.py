@@ -65,7 +65,8 @@ class Peer:
     """
 
     def __init__(self, rank: int, pings: Window | None) -> None:
-        self.rank, self._pings = rank, pings
+        self.rank = rank
+        self._pings = pings
         self.ends: tuple[MailboxEnd, ...] = ()
         self._word = np.zeros(1, np.int64)
         self._ping: Request | None = None
@@ -81,7 +82,7 @@ class Peer:
         return self._pings is not None and any(end.wanted for end in self.ends)
 
     def carry(self) -> None:
-        """One step of all mailboxes, as far as it goes without waiting."""
+        """Return one step of all mailboxes, as far as it goes without waiting."""
         if time.monotonic() < self._again_at_s:
             return
         try:
@@ -123,7 +124,7 @@ class ProgressThread:
 
     `delivery`: inline (by the learner: stores inside a node, else a Put), background (by the thread), or auto: inline
     to ranks of this node, background to others. device is auto, with `on_devices`: parameters that live on a GPU stay
-    there where they can (`device_slots`). Making and freeing it are collective; all else is local.
+    there where they can (`device_slots`). Making and freeing it are collective.
     """
 
     def __init__(self, comm: Intracomm, delivery: str = "auto") -> None:
@@ -142,7 +143,9 @@ class ProgressThread:
         self.needed = self._delivery == "background" or (self._delivery == "auto" and len(set(self.leaders)) > 1)
         self._peers: dict[int, Peer] = {}
         # `free` asks the thread to stop, the thread says that it has, and `free` lets it exit.
-        self._ending, self._stopped, self._may_exit = threading.Event(), threading.Event(), threading.Event()
+        self._ending = threading.Event()
+        self._stopped = threading.Event()
+        self._may_exit = threading.Event()
         self._round_at_s = time.monotonic()
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
@@ -158,25 +161,25 @@ class ProgressThread:
 
     @property
     def nodes(self) -> list[str]:
-        """For each rank the name of its node: equal names mean shared memory."""
+        """The name of each rank's node. Equal names mean shared memory."""
         return [str(leader) for leader in self.leaders]
 
     def way(self, source: int, target: int) -> str:
-        """How messages from one rank go to another: inline or background."""
+        """Return how messages from one rank go to another: inline or background."""
         if self._delivery != "auto":
             return self._delivery
         return "inline" if self.leaders[source] == self.leaders[target] else "background"
 
     def near(self, source: int, target: int) -> bool:
-        """Whether messages from one rank go to another through memory that both share."""
+        """Return whether messages from one rank go to another through memory that both share."""
         return self.way(source, target) == "inline" and self.leaders[source] == self.leaders[target]
 
     def node_rank(self, rank: int) -> int:
-        """The number of a rank in the communicator of its node."""
+        """Return the number of a rank in the communicator of its node."""
         return sum(leader == self.leaders[rank] for leader in self.leaders[:rank])
 
     def way_to(self, target: int) -> str:
-        """How messages from this rank go to another: inline or background."""
+        """Return how messages from this rank go to another: inline or background."""
         return self.way(self._rank, target)
 
     def add(self, end: AnyEnd, peer: int) -> AnyEnd:
@@ -188,7 +191,7 @@ class ProgressThread:
         return end
 
     def carry(self) -> None:
-        """Where there is no thread, do one round of its work. Never waits."""
+        """Return where there is no thread, do one round of its work. Never waits."""
         if self._thread is None:
             for peer in self._peers.values():
                 peer.carry()
@@ -239,7 +242,7 @@ class ProgressThread:
         return {end.window for peer in self._peers.values() for end in peer.ends if end.window.over_ucx}
 
     def _stop_at_exit(self) -> None:
-        """If the program ends without `free`, let the thread finish its Puts: over osc/ucx MPI_Finalize would hang."""
+        """Let the thread finish its Puts if the program ends without `free`: over osc/ucx MPI_Finalize would hang."""
         if self._thread is not None and self._thread.is_alive() and self._ucx_windows():
             self._ending.set()
             self._stopped.wait(SETTLE_S)

@@ -9,7 +9,7 @@ FREE_GPU = "check with nvidia-smi that the GPU has free memory; in exclusive mod
 
 
 def kernel_fault(index: int) -> tuple[str, str] | None:
-    """Run a tiny kernel on GPU `index`; None if it works, else what is wrong and the remedy. Local.
+    """Run a tiny kernel on GPU `index`; None if it works, else what is wrong and the remedy.
 
     `torch.cuda.is_available()` only counts devices, whether or not this build has code for them.
     """

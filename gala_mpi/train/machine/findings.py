@@ -12,7 +12,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-OK, WARN, FAIL = "OK", "WARN", "FAIL"
+OK = "OK"
+WARN = "WARN"
+FAIL = "FAIL"
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class Finding:
 
 
 def merge(findings: Iterable[Finding]) -> list[Finding]:
-    """The findings in their order, those that differ in their ranks alone made one."""
+    """Merge the findings that differ in their ranks alone, and keep their order."""
     merged: dict[str, Finding] = {}
     for finding in findings:
         key = json.dumps([finding.check, finding.status, finding.message, finding.fix, finding.values])

@@ -60,9 +60,10 @@ class Launch:
 
 
 def launch(environ: Mapping[str, str]) -> Launch:
-    """What the environment says of the launcher."""
+    """Return what the environment says of the launcher."""
     for launcher, size_name, rank_name in LAUNCHERS:
-        size, rank = environ.get(size_name, ""), environ.get(rank_name, "")
+        size = environ.get(size_name, "")
+        rank = environ.get(rank_name, "")
         # Slurm's number of tasks alone is the allocation's, seen from a login shell.
         if size.isdigit() and rank.isdigit():
             # With --mpi=pmi2 or pmix srun sets the variables of the others too.
@@ -71,34 +72,36 @@ def launch(environ: Mapping[str, str]) -> Launch:
     return Launch()
 
 
-def ranks_here(found: Launch, environ: Mapping[str, str]) -> int:
-    """Ranks on this node by the launcher's word; all of them where it says nothing of nodes."""
+def ranks_here(launched: Launch, environ: Mapping[str, str]) -> int:
+    """Return ranks on this node by the launcher's word; all of them where it says nothing of nodes."""
     given = (environ.get(name, "") for name in LOCAL_SIZES)
-    return next((int(value) for value in given if value.isdigit()), found.size)
+    return next((int(value) for value in given if value.isdigit()), launched.size)
 
 
-def rank_here(found: Launch, environ: Mapping[str, str]) -> int:
-    """This rank's number on its node by the launcher's word; its own where that says nothing of nodes."""
+def rank_here(launched: Launch, environ: Mapping[str, str]) -> int:
+    """Return this rank's number on its node by the launcher's word; its own where that says nothing of nodes."""
     given = (environ.get(name, "") for name in LOCAL_RANKS)
-    return next((int(value) for value in given if value.isdigit()), found.rank or 0)
+    return next((int(value) for value in given if value.isdigit()), launched.rank or 0)
 
 
-def singletons(found: Launch, size: int, library: str) -> list[Finding]:
-    """FAIL if the launcher started more ranks than the MPI library sees: they are separate runs of one rank."""
-    if size > 1 or found.size == 1:
+def singletons(launched: Launch, size: int, library: str) -> list[Finding]:
+    """Fail if the launcher started more ranks than the MPI library sees: they are separate runs of one rank."""
+    if size > 1 or launched.size == 1:
         return []
     name = family(library)
-    if found.launcher in ("srun", "Slurm"):
+    if launched.launcher in ("srun", "Slurm"):
         fix = f"{SRUN.get(name, 'srun --mpi=pmi2')} (srun --mpi=list shows what this Slurm has)"
-        fix += f"; or {mpirun_of(name)} -n {found.size}; for one rank on purpose: srun -n 1"
+        fix += f"; or {matching_launcher(name)} -n {launched.size}; for one rank on purpose: srun -n 1"
     else:
-        fix = f"start with {mpirun_of(name)}, or load the MPI library that this launcher belongs to"
-    message = f"{found.launcher} started {found.size} ranks, but each is a run of its own (MPI_COMM_WORLD has 1 rank)"
-    return [Finding("ranks.launch", FAIL, message, fix, {"launched": found.size, "size": size}, (0,))]
+        fix = f"start with {matching_launcher(name)}, or load the MPI library that this launcher belongs to"
+    message = (
+        f"{launched.launcher} started {launched.size} ranks, but each is a run of its own (MPI_COMM_WORLD has 1 rank)"
+    )
+    return [Finding("ranks.launch", FAIL, message, fix, {"launched": launched.size, "size": size}, (0,))]
 
 
-def mpirun_of(name: str) -> str:
-    """The launcher that belongs to a family, and serves."""
+def matching_launcher(name: str) -> str:
+    """Return the launcher that belongs to a family, and serves."""
     if name == "intel":
         return "mpiexec.hydra"
     owner = {"openmpi": "Open MPI", "mvapich": "MVAPICH", "mpich": "MPICH"}.get(name, "this MPI")
@@ -106,21 +109,28 @@ def mpirun_of(name: str) -> str:
 
 
 def thread_level(level: str, nodes: int, library: str, environ: Mapping[str, str]) -> Finding:
-    """Whether threads may call MPI, which delivery to other nodes in the background needs."""
+    """Judge whether threads may call MPI, which delivery to other nodes in the background needs.
+
+    Args:
+        level: The granted thread level, such as "multiple".
+        nodes: The number of nodes.
+        library: The MPI library's version string.
+        environ: The environment variables.
+    """
     values = {"granted": level}
     if level == "multiple":
         return Finding("mpi.threads", OK, "MPI_THREAD_MULTIPLE is granted", "", values)
-    said = f"MPI_THREAD_{level.upper()} is granted, not MPI_THREAD_MULTIPLE"
+    granted = f"MPI_THREAD_{level.upper()} is granted, not MPI_THREAD_MULTIPLE"
     if nodes == 1:
-        return Finding("mpi.threads", OK, f"{said}, which one node does not need", "", values)
+        return Finding("mpi.threads", OK, f"{granted}, which one node does not need", "", values)
     fix = THREADS.get(family(library), "an MPI library built for MPI_THREAD_MULTIPLE")
     if environ.get("MPI4PY_RC_THREAD_LEVEL", "multiple") != "multiple":
         fix = "unset MPI4PY_RC_THREAD_LEVEL"
-    return Finding("mpi.threads", WARN, f"{said}: messages to other nodes hold up every update", fix, values)
+    return Finding("mpi.threads", WARN, f"{granted}: messages to other nodes hold up every update", fix, values)
 
 
 def check_windows(problem: str, library: str) -> Finding:
-    """Whether there are windows, and of the memory model that a run needs; `problem` says why not, or is empty."""
+    """Judge whether the library has windows that a run can use. `problem` says why not, or is empty."""
     values = {"usable": not problem}
     if not problem:
         return Finding("mpi.window", OK, "the memory model of windows is MPI_WIN_UNIFIED", "", values)
@@ -131,8 +141,8 @@ def check_windows(problem: str, library: str) -> Finding:
     return Finding("mpi.window", FAIL, problem, fix, values)
 
 
-def bind_fix(found: Launch, library: str, cores: int) -> str:
-    """How to give every rank `cores` cores of its own."""
-    if found.launcher in ("srun", "Slurm"):
+def bind_fix(launched: Launch, library: str, cores: int) -> str:
+    """Return how to give every rank `cores` cores of its own."""
+    if launched.launcher in ("srun", "Slurm"):
         return f"srun --cpus-per-task={cores} --cpu-bind=cores"
     return BIND.get(family(library), "the launcher's option that disables binding") + ", and no taskset before it"

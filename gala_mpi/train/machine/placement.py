@@ -6,7 +6,6 @@ A rank takes its threads from its share of the cores that it may run on, so a wr
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +31,7 @@ class Placed:
 
 
 def placed(node: str, environ: Mapping[str, str]) -> Placed:
-    """Where this process runs. Local."""
+    """Return where this process runs."""
     given = environ.get("SLURM_CPUS_PER_TASK", "")
     omp = environ.get("OMP_NUM_THREADS", "")
     return Placed(
@@ -41,13 +40,13 @@ def placed(node: str, environ: Mapping[str, str]) -> Placed:
 
 
 def sharing(places: Sequence[Placed], rank: int) -> int:
-    """The ranks that may run on some core of this rank, itself included."""
+    """Return the ranks that may run on some core of this rank, itself included."""
     here = places[rank]
     return sum(1 for other in places if other.node == here.node and other.cpus & here.cpus)
 
 
 def share(places: Sequence[Placed], rank: int) -> int:
-    """The cores that a rank has for itself, beside others in `places`: as many threads may it start.
+    """Return the cores that a rank has for itself, beside others in `places`: as many threads may it start.
 
     Where Slurm binds nobody, a rank may use cores that are given to other jobs.
     """
@@ -57,7 +56,7 @@ def share(places: Sequence[Placed], rank: int) -> int:
 
 
 def cores_of_node() -> int:
-    """Cores that this node, or the container, has for all ranks together. Local."""
+    """Return cores that this node, or the container, has for all ranks together."""
     for path in CPUSETS:
         if path.is_file():
             spans = [span.partition("-") for span in path.read_text("ascii").strip().split(",") if span]
@@ -65,18 +64,18 @@ def cores_of_node() -> int:
     return os.cpu_count() or 1
 
 
-def bindings(places: Sequence[Placed], found: Launch, library: str) -> list[Finding]:
-    """One finding for each set of ranks that share cores; `places[r]` is that of rank r."""
-    here = Counter(place.node for place in places)
-    return [
-        _binding(ranks, cpus, here[places[ranks[0]].node], places[ranks[0]].node_cores, found, library)
-        for ranks, cpus in _sharing(places)
-    ]
+def bindings(places: Sequence[Placed], launched: Launch, library: str) -> list[Finding]:
+    """Return one finding for each set of ranks that share cores; `places[r]` is that of rank r."""
+    findings = []
+    for node_ranks in by_node(places):
+        here = [places[rank] for rank in node_ranks]
+        findings += [_binding(ranks, cpus, here, launched, library) for ranks, cpus in _overlapping(places, node_ranks)]
+    return findings
 
 
-def needless(places: Sequence[Placed], found: Launch, library: str) -> list[Finding]:
-    """The findings of `bindings` on ranks that share cores while others of their node are left alone."""
-    bad = [finding for finding in bindings(places, found, library) if finding.status != OK]
+def needless(places: Sequence[Placed], launched: Launch, library: str) -> list[Finding]:
+    """Return the findings of `bindings` on ranks that share cores while others of their node are left alone."""
+    bad = [finding for finding in bindings(places, launched, library) if finding.status != OK]
     return [
         finding
         for finding in bad
@@ -85,41 +84,40 @@ def needless(places: Sequence[Placed], found: Launch, library: str) -> list[Find
 
 
 def by_node(places: Sequence[Placed]) -> list[tuple[int, ...]]:
-    """The ranks of each node, ascending, in the order of their first ones."""
-    found: dict[str, list[int]] = {}
+    """Return the ranks of each node, ascending, in the order of their first ones."""
+    nodes: dict[str, list[int]] = {}
     for rank, place in enumerate(places):
-        found.setdefault(place.node, []).append(rank)
-    return [tuple(ranks) for ranks in found.values()]
+        nodes.setdefault(place.node, []).append(rank)
+    return [tuple(ranks) for ranks in nodes.values()]
 
 
-def _sharing(places: Sequence[Placed]) -> list[tuple[tuple[int, ...], frozenset[int]]]:
-    """Ranks of a node whose masks overlap, directly or through others, with all the cores of these masks."""
-    found: list[tuple[tuple[int, ...], frozenset[int]]] = []
-    for here in by_node(places):
-        groups: list[tuple[tuple[int, ...], frozenset[int]]] = []
-        for rank in here:
-            touched = [group for group in groups if group[1] & places[rank].cpus]
-            ranks = tuple(sorted({rank}.union(*(group[0] for group in touched))))
-            groups = [group for group in groups if group not in touched]
-            groups.append((ranks, places[rank].cpus.union(*(group[1] for group in touched))))
-        found += groups
-    return found
+def _overlapping(places: Sequence[Placed], node_ranks: Sequence[int]) -> list[tuple[tuple[int, ...], frozenset[int]]]:
+    """Group a node's ranks whose masks overlap, directly or through others, with all the cores of these masks."""
+    groups: list[tuple[tuple[int, ...], frozenset[int]]] = []
+    for rank in node_ranks:
+        touched = [group for group in groups if group[1] & places[rank].cpus]
+        ranks = tuple(sorted({rank}.union(*(group[0] for group in touched))))
+        groups = [group for group in groups if group not in touched]
+        groups.append((ranks, places[rank].cpus.union(*(group[1] for group in touched))))
+    return groups
 
 
 def _binding(
-    ranks: tuple[int, ...], cpus: frozenset[int], node_ranks: int, node_cores: int, found: Launch, library: str
+    ranks: tuple[int, ...], cpus: frozenset[int], here: Sequence[Placed], launched: Launch, library: str
 ) -> Finding:
+    node_ranks = len(here)
+    node_cores = here[0].node_cores
     values = {"cores": len(cpus), "sharing": len(ranks), "node_ranks": node_ranks, "node_cores": node_cores}
     if len(ranks) == 1:
         return Finding("cores.binding", OK, f"{len(cpus)} core(s) of its own", "", values, ranks)
     share = max(node_cores // node_ranks, 1)
     if len(cpus) == 1 and len(ranks) == node_ranks and node_cores > 1:
         message = f"all {len(ranks)} ranks of the node are bound to one of its {node_cores} cores"
-        return Finding("cores.binding", FAIL, message, bind_fix(found, library, share), values, ranks)
+        return Finding("cores.binding", FAIL, message, bind_fix(launched, library, share), values, ranks)
     message = f"{len(ranks)} ranks share {len(cpus)} core(s)"
     if len(ranks) <= len(cpus):
         return Finding("cores.binding", OK, message, "", values, ranks)
     fix = f"for full speed at most {node_cores} rank(s) a node"
     if node_cores >= node_ranks:
-        fix = bind_fix(found, library, share)
+        fix = bind_fix(launched, library, share)
     return Finding("cores.binding", WARN, f"{message}: the run works, but they take turns", fix, values, ranks)

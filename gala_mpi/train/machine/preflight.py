@@ -18,21 +18,25 @@ if TYPE_CHECKING:
 
 
 def ruinous(comm: Intracomm, nbytes_needed_per_rank: int, out: Path | None, library: str = "") -> list[Finding]:
-    """What would ruin a run, FAIL first, the same list on all ranks; empty if nothing would. Collective.
+    """Return what would ruin a run, failures first. The list is the same on all ranks. Collective.
 
-    `nbytes_needed_per_rank` is the size of this rank's windows, none of which is made yet; `out` is the run's
-    folder, already made by one rank, or None; `library` is the MPI library's version string, which makes the
-    fixes exact.
+    This takes less than a tenth of a second.
+
+    Args:
+        comm: All ranks of the run.
+        nbytes_needed_per_rank: The size of this rank's windows, none of which is made yet.
+        out: The run's folder, which one rank has made already, or None.
+        library: The MPI library's version string, which makes the fixes exact.
     """
     # Not at the top: that import starts MPI, before which the command line makes some of these checks.
     from gala_mpi.mpi.window import why_no_windows
 
     here = placed(platform.node(), os.environ)
     of_windows = place_of_windows(library, os.environ)
-    found = room(of_windows)
+    space = room(of_windows)
     # Path's own is_dir raises where a folder above may not be entered.
-    shown = out is None or os.path.isdir(out)  # noqa: PTH112
-    facts = comm.allgather((here, found, nbytes_needed_per_rank, shown, out and room(out)))
+    visible = out is None or os.path.isdir(out)  # noqa: PTH112
+    facts = comm.allgather((here, space, nbytes_needed_per_rank, visible, out and room(out)))
     places = [fact[0] for fact in facts]
     launcher = launch(os.environ)
     findings = singletons(launcher, comm.size, library) + needless(places, launcher, library)

@@ -19,37 +19,46 @@ FLEETING = ("tmpfs", "ramfs", "overlay")
 
 
 def shared_memory(
-    found: Room | None, need: int, ranks: tuple[int, ...], library: str, place: Path = SHARED_MEMORY
+    space: Room | None, need: int, ranks: tuple[int, ...], library: str, place: Path = SHARED_MEMORY
 ) -> Finding:
-    """Whether the windows of a node's `ranks`, `need` bytes together, fit into their place."""
+    """Judge whether the windows of a node's ranks fit into their file system.
+
+    Args:
+        space: The room there, or None if it does not exist.
+        need: The size of all windows together.
+        ranks: The node's ranks.
+        library: The MPI library's version string.
+        place: The file system's folder.
+    """
     if len(ranks) == 1:
         return Finding("memory.shm", OK, f"one rank on the node: no window in {place}", "", {}, ranks)
     values = {"need_bytes": need}
-    message, fix = in_words(found, need, place), enlarge(found, need, library)
-    if found is None:
+    message = in_words(space, need, place)
+    fix = enlarge(space, need, library)
+    if space is None:
         return Finding("memory.shm", FAIL, message, fix, values, ranks)
-    values |= {"free_bytes": found.free, "total_bytes": found.total}
-    if need > found.free:
+    values |= {"free_bytes": space.free, "total_bytes": space.total}
+    if need > space.free:
         return Finding("memory.shm", FAIL, message, fix, values, ranks)
-    if need > TIGHT * found.free:
+    if need > TIGHT * space.free:
         return Finding("memory.shm", WARN, f"{message}: tight", fix, values, ranks)
     return Finding("memory.shm", OK, message, "", values, ranks)
 
 
-def too_small_to_start(found: Room | None, ranks: int) -> str:
-    """Why MPI may crash as it starts `ranks` ranks on a node, in one line; empty if it will not for want of room."""
+def too_small_to_start(space: Room | None, ranks: int) -> str:
+    """Return why MPI may crash for want of room as it starts `ranks` ranks on a node, or an empty string."""
     need = QUEUES_BYTES * ranks
-    if ranks == 1 or found is None or found.free >= need:
+    if ranks == 1 or space is None or space.free >= need:
         return ""
-    free = f"{in_units(found.free)} of {in_units(found.total)} of /dev/shm are free"
-    return f"{free}: MPI may crash as it starts {ranks} ranks; fix: {enlarge(found, need, '')}"
+    free = f"{in_units(space.free)} of {in_units(space.total)} of /dev/shm are free"
+    return f"{free}: MPI may crash as it starts {ranks} ranks; fix: {enlarge(space, need, '')}"
 
 
 def way_barred(pid: int) -> str:
-    """What keeps MPICH from starting this process without a launcher, in one line; empty if nothing does.
+    """Remove a killed run's segments that would keep MPICH from starting. Return why that failed, or an empty string.
 
-    It names its shared memory by the process number alone. What a killed run left under that number makes it wait for
-    ever, if it is this user's, and end else. What can be removed is: a process that still has it mapped needs no name.
+    Without a launcher, MPICH names its shared memory by the process number alone. A segment of that name makes it wait
+    for ever if it is this user's, and end otherwise. A process that still has one mapped needs no name.
     """
     for path in SHARED_MEMORY.glob(f"mpich_shm_{pid:x}_*"):
         try:
@@ -70,13 +79,20 @@ def file_owner(path: Path) -> str:
         return "another user"
 
 
-def judge_room(out: str, kind: str, found: Room | None, ranks: tuple[int, ...]) -> Finding:
-    """What the type and the free space of the output's file system mean for a run."""
-    if found is None:
+def judge_room(out: str, kind: str, space: Room | None, ranks: tuple[int, ...]) -> Finding:
+    """Judge the file system that a run is written to.
+
+    Args:
+        out: The run's folder.
+        kind: The type of its file system.
+        space: The room there, or None if there is no file system.
+        ranks: The ranks that the finding is about.
+    """
+    if space is None:
         return Finding("output.room", FAIL, f"{out} is on no file system", "--out DIR on another one", {}, ranks)
-    values = {"type": kind, "free_bytes": found.free}
-    message = f"{out} is on {kind}, {in_units(found.free)} free"
-    if found.free < SCARCE_BYTES:
+    values = {"type": kind, "free_bytes": space.free}
+    message = f"{out} is on {kind}, {in_units(space.free)} free"
+    if space.free < SCARCE_BYTES:
         message += ", which may not be enough"
         return Finding(
             "output.room", WARN, message, f"free space there, or --out DIR elsewhere than {out}", values, ranks

@@ -11,7 +11,7 @@ from conftest import Mpi, told
 from device_jobs import GOSSIP, ON_DEVICE, STRESS
 from harness.cluster import Cluster
 
-from gala_mpi.gossip.cuda.put_probe import NOT_TRIED, SETTINGS, VARIABLE, doubt_of
+from gala_mpi.gossip.cuda.put_probe import NOT_TRIED, SETTINGS, VARIABLE, check_record
 
 DOCTOR = (ON_DEVICE, "-m", "gala_mpi", "doctor", "--parameters", "100_001")
 
@@ -68,14 +68,14 @@ def test_one_node_shows_nothing_and_no_file_is_overwritten(one_mpi: Mpi, tmp_pat
 
 def test_a_record_holds_for_its_library_settings_and_hosts_alone(tmp_path: Path) -> None:
     then, record = {"library": "MPICH 5", "settings": {"UCX_TLS": "all"}, "hosts": ["a", "b", "c"]}, tmp_path / "record"
-    assert doubt_of("", then) == NOT_TRIED and "is no record" in doubt_of(str(record), then)
+    assert check_record("", then) == NOT_TRIED and "is no record" in check_record(str(record), then)
     for text in ("", "{}", "[]", json.dumps({**then, "hosts": 3})):
         record.write_text(text)
-        assert "is no record" in doubt_of(str(record), then)
+        assert "is no record" in check_record(str(record), then)
     record.write_text(json.dumps(then))
-    assert doubt_of(str(record), {**then, "hosts": ["a", "c"]}) == ""
-    assert "did not run on d" in doubt_of(str(record), {**then, "hosts": ["a", "d"]})
-    assert "library MPICH 5, but this job has MPICH 4" in doubt_of(str(record), {**then, "library": "MPICH 4"})
-    assert "UCX_TLS" in doubt_of(str(record), {**then, "settings": {}})
+    assert check_record(str(record), {**then, "hosts": ["a", "c"]}) == ""
+    assert "did not run on d" in check_record(str(record), {**then, "hosts": ["a", "d"]})
+    assert "library MPICH 5, but this job has MPICH 4" in check_record(str(record), {**then, "library": "MPICH 4"})
+    assert "UCX_TLS" in check_record(str(record), {**then, "settings": {}})
     assert all(map(SETTINGS.match, ["MPICH_GPU_SUPPORT_ENABLED", "MV2_USE_CUDA", "OMPI_MCA_osc", "FI_PROVIDER"]))
     assert not any(map(SETTINGS.match, ["OMPI_MCA_orte_ess_jobid", "CUDA_MPS_PIPE_DIRECTORY", VARIABLE]))

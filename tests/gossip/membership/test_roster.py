@@ -123,7 +123,7 @@ def test_who_may_lead_a_node_is_spread_over_it() -> None:
     assert [standbys_among(ranks) for ranks in (1, 2, 3, 5, 32)] == [[0], [0, 1], [0, 1, 2], [0, 1, 3], [0, 10, 21]]
     standbys = Standbys([0, 0, 0, 0, 4, 4, 4, 4])
     assert (
-        standbys.neighbours_of(3) == [[4, 5, 6]]
+        standbys.neighbour_standbys(3) == [[4, 5, 6]]
         and standbys.in_neighbours(2) == [4, 5, 6]
         and standbys.in_neighbours(3) == []
     )

@@ -105,5 +105,5 @@ def go_on_without_the_victim(gossip, window):
 WORD, held = np.ones(1, np.int64), []
 with Window(world, 8) as first:
     # Version 4 has only osc/ucx between hosts.
-    assert openmpi.component_of(first._win) == (sys.argv[1] if MPI.get_vendor()[1] >= (5,) else "ucx")
+    assert openmpi.window_component(first._win) == (sys.argv[1] if MPI.get_vendor()[1] >= (5,) else "ucx")
 globals()[sys.argv[2]]()

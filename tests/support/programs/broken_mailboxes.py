@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, Snapshot
-from gala_mpi.gossip.transport.mailbox import FRESH, HEADER, Inbox, Message, Outbox, Place
+from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, MessageBuffer
+from gala_mpi.gossip.transport.mailbox import FRESH, HEADER, Inbox, MailboxPlace, Message, Outbox
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 
@@ -59,7 +59,7 @@ class KeepsTheOldest(Outbox):
 class PostsToAnother(Outbox):
     """Wrong: posts to the rank after the one that it was made for."""
 
-    def __init__(self, window: Window, target: int, place: Place) -> None:
+    def __init__(self, window: Window, target: int, place: MailboxPlace) -> None:
         super().__init__(window, (target + 1) % len(window._shifts), place)
 
 
@@ -105,13 +105,13 @@ class KeepsTheOldestWaiting(BackgroundOutbox):
 class SendsTheReplacedOneLater(BackgroundOutbox):
     """Wrong: keeps a message that was replaced, and sends it after the newer one."""
 
-    _replaced: Snapshot | None = None
+    _replaced: MessageBuffer | None = None
 
     def post(self, payload: np.ndarray, **header: Any) -> None:
         with self._lock:
             if self._waiting is not None:
                 self._replaced, self._waiting = self._waiting, None
-                self._free.append(Snapshot(self._capacity))
+                self._free.append(MessageBuffer(self._capacity))
         super().post(payload, **header)
 
     def start(self) -> None:

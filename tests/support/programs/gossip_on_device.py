@@ -192,7 +192,7 @@ def reaches_nobody(device: StandIn) -> StandIn:
 def main() -> None:
     global DEVICE
     faulthandler.dump_traceback_later(300, exit=True)
-    connections.device_of = lambda flat: DEVICE
+    connections.exchange_device = lambda flat: DEVICE
     own = own_device()
     what_mpi_needs_of_a_device(own)
     between = set(sys.argv[2:])

@@ -34,7 +34,7 @@ def main() -> None:
     faulthandler.dump_traceback_later(300, exit=True)
     comm, device = MPI.COMM_WORLD, own_device()
     last = comm.rank == comm.size - 1
-    connections.device_of = lambda flat: device
+    connections.exchange_device = lambda flat: device
     if "--broken" in sys.argv:
         device_slots.Target.there = True
     flat = FlatParameters(nn.ParameterList([nn.Parameter(torch.zeros(PARAMETERS, device=device.place))]))

@@ -23,7 +23,7 @@ LAST = COMM.size - 1
 def main() -> None:
     faulthandler.dump_traceback_later(300, exit=True)
     device = own_device()
-    connections.device_of = lambda flat: device
+    connections.exchange_device = lambda flat: device
     model = nn.Linear(40, 30).to(device.place)
     with gala_mpi.Gossip(model, COMM, delivery="device") as gossip:
         if COMM.rank == LAST:

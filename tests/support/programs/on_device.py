@@ -48,7 +48,7 @@ def own_device(*, late: bool = False) -> Device | None:
 
 
 if __name__ == "__main__":
-    connections.device_of = lambda flat: own_device() if hasattr(flat, "data") else None
+    connections.exchange_device = lambda flat: own_device() if hasattr(flat, "data") else None
     gpu_checks.gpus_present = lambda _: 1
     gpu_checks.torch_devices = lambda: 1
     gpu_checks.assigned_gpu = lambda _: own_device()

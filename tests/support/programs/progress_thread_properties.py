@@ -786,7 +786,7 @@ def first_of_a_ring() -> tuple[Survivors, SimpleNamespace]:
 def what_came_before_a_rank_was_turned_to_counts_for_nothing() -> None:
     """It may be hours old: its sender took another rank for lost for a while, and this one did not hear of it."""
     survivors, membership = first_of_a_ring()
-    message = background.Snapshot(CAPACITY)
+    message = background.MessageBuffer(CAPACITY)
     background.fill(message.header, 4, 3, CAPACITY, {"update": 7, "time_s": 0.0, "agent_steps": 0})
 
     def land() -> None:

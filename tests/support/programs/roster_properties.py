@@ -117,7 +117,7 @@ def end(membership: MembershipTable, progress_thread: ProgressThread) -> None:
 
 def whole(variant: str) -> None:
     membership, progress_thread = make(variant, 60.0)
-    windows = [membership._window, membership._lifeline._window, *membership._mailboxes._windows]
+    windows = [membership._window, membership._fallback._window, *membership._mailboxes._windows]
     assert sum(len(window._memory) for window in windows) == membership_bytes(world.rank, progress_thread.leaders)
     before, count = membership.rows.copy(), 0
     # The deadline is for each step of the row that is furthest behind.

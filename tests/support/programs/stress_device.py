@@ -105,7 +105,7 @@ def main() -> None:
     faulthandler.dump_traceback_later(300, exit=True)
     comm = MPI.COMM_WORLD
     device, chance = own_device(late=True), random.Random(comm.rank)
-    connections.device_of = lambda flat: device
+    connections.exchange_device = lambda flat: device
     if arguments.broken:
         device_traffic.DeviceTraffic = BROKEN[arguments.broken]
     flat = FlatParameters(nn.ParameterList([nn.Parameter(torch.zeros(PARAMETERS, device=device.place))]))
