@@ -6,7 +6,8 @@ waited for.
 
 Patience runs only while this rank looks. Between two looks it may have been stopped, for longer than the timeout, and
 those who wait for it meanwhile send nothing: of that time but a part of the timeout counts. Where updates are long, the
-parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is divided by their number.
+parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is divided
+by their number.
 """
 
 from __future__ import annotations

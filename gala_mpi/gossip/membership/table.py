@@ -131,7 +131,7 @@ class MembershipTable:
         self._next = 0
         self._sent_at_s = 0.0
         self._announced_at_s = 0.0
-        # Sums of all flags now, when `gone` was found, and when they were announced: as flags only rise, so do sums of them.
+        # Sums of all flags now, when `gone` was found, and when they were announced. Flags only rise, and so do sums.
         self._flags = self._settled = self._announced = 0
         self._missing = False
         self.stuck = False

@@ -2,8 +2,8 @@
 
 In a round each rank sends one message inside its node, as over a one-peer exponential graph of the node's ranks. Each
 node sends one message to another, as over a one-peer exponential graph of the nodes: whatever the number of ranks and
-of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and parameters enter a node
-in several places. These ranks lie far apart: if several ranks of a node die at once, they are mostly neighbours.
+of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and parameters enter a
+node in several places. These ranks lie far apart: if several ranks of a node die at once, they are mostly neighbours.
 
 W = (I + Q) / 2 + b (P - I), where Q moves parameters inside the nodes, and P those of the round's carriers from node to
 node. A carrier's own weight, 1/2, is shared with the message from elsewhere, and no other rank's changes. Rows and
