@@ -7,7 +7,7 @@ rows that are valid or not, terminated or truncated.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from gymnasium.vector import VectorEnv
@@ -32,7 +32,7 @@ from gala_mpi.user_code import SimulatorError, note_progress
 __all__ = ["Episode", "RankSimulators", "Simulators", "Step"]
 
 
-class SimulatorsProtocol(Protocol):
+class Simulators(Protocol):
     """N rows of simulators, as they are or behind a `Layer`. Each vector environment is a group, which steps by itself.
 
     Attributes:
@@ -133,7 +133,7 @@ class _EarlyReset(NamedTuple):
     restore_generators: Callable[[], None]
 
 
-class RankSimulators(SimulatorsProtocol):
+class RankSimulators(Simulators):
     """The `Simulators` that step the vector environments themselves.
 
     Args:
@@ -152,13 +152,7 @@ class RankSimulators(SimulatorsProtocol):
         rules: LearningRules | None = None,
         scale_actions: bool = False,
         supervisor: Supervisor | None = None,
-        # BEGIN OLD NAMES
-        **old: bool,
-        # END OLD NAMES
     ) -> None:
-        # BEGIN OLD NAMES
-        rules = LearningRules(**old) if old else rules
-        # END OLD NAMES
         self.groups = tuple(one if isinstance(one, RowVectorEnv) else OwnVectorEnv(one) for one in vectors)
         one = self.groups[0]
         for vector in self.groups:
@@ -421,14 +415,6 @@ class RankSimulators(SimulatorsProtocol):
         self.supervisor.close(self.groups)
         # ALE's library prints what is still there when the process ends.
         self.groups = ()
-
-
-# BEGIN OLD NAMES
-if TYPE_CHECKING:
-    Simulators = SimulatorsProtocol
-else:
-    Simulators = RankSimulators
-# END OLD NAMES
 
 
 def _common_chain(groups: Sequence[RowVectorEnv]) -> Chain:

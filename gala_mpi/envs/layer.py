@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
-from gala_mpi.envs.environments import Simulators, SimulatorsProtocol
+from gala_mpi.envs.environments import Simulators
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools, Episode, Step
 from gala_mpi.envs.transitions import Transcriber
 
 
-class Layer(SimulatorsProtocol):
+class Layer(Simulators):
     """`Simulators` that pass every call on to the `inner` ones. A subclass overrides what it changes."""
 
     def __init__(self, inner: Simulators) -> None:

@@ -36,11 +36,6 @@ class Camera:
         self._vector.end_pictures()
 
 
-# BEGIN OLD NAMES
-Shown = rendered_view = Camera
-# END OLD NAMES
-
-
 def as_bytes(picture: npt.NDArray[Any]) -> Picture:
     """Convert a rendered picture, grey, RGB or RGBA, to RGB bytes. Raises SimulatorError if it is none."""
     planes = picture[..., None] if picture.ndim == 2 else picture

@@ -87,13 +87,6 @@ class Traits:
         """How many simulators a rank has for evaluations, unless it is as many as for training."""
         return None if self.can_be_remade else 1
 
-    # BEGIN OLD NAMES
-    @property
-    def settings(self) -> tuple[str, ...]:
-        """Old."""
-        return self.own_settings
-
-    # END OLD NAMES
     def has_failed(self, metrics: Mapping[str, float]) -> bool:
         """Tell whether the metrics of an episode say that a failure of the plant has ended it."""
         return self.failure_metric is not None and bool(metrics.get(self.failure_metric))
@@ -281,14 +274,6 @@ class Kind:
     def pool(self) -> Pool | None:
         """The MPI ranks that the job's launcher has started for this rank's simulators, if there are any."""
         return None
-
-    # BEGIN OLD NAMES
-    def __getattr__(self, name: str) -> Any:
-        from gala_mpi.envs.kinds.old_names import old_member
-
-        return old_member(self, name)
-
-    # END OLD NAMES
 
 
 def training_conditions(kind: Kind) -> list[Condition]:
