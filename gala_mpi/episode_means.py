@@ -29,10 +29,14 @@ class Mean(NamedTuple):
 
 def pooled(means: Iterable[Mean]) -> Mean:
     """The mean over the simulators of all `means`."""
-    total, count, given = 0.0, 0, 0
+    total = 0.0
+    count = 0
+    given = 0
     for value, simulators, episodes in means:
         if simulators:
-            total, count, given = total + value * simulators, count + simulators, given + episodes
+            total = total + value * simulators
+            count = count + simulators
+            given = given + episodes
     return Mean(total / count, count, given) if count else Mean()
 
 
@@ -62,10 +66,12 @@ class RecentEpisodes:
         self._enough = min(math.ceil(ENOUGH_EPISODES / (simulators * ranks)), self.length)
         self._returns = [deque[float](maxlen=self.length) for _ in range(simulators)]
         self._infos = [deque[Mapping[str, float]](maxlen=self.length) for _ in range(simulators * bool(keys))]
-        self._keys, self._changed = keys, set[int]()
+        self._keys = keys
+        self._changed = set[int]()
         self._each = [[Mean()] * simulators for _ in range(1 + len(keys))]
         self._means = [Mean()] * len(self._each)
-        self._awaited, self._short = set(range(simulators)), set(range(simulators))
+        self._awaited = set(range(simulators))
+        self._short = set(range(simulators))
         self._overdue = self._settled = False
 
     def add(self, simulator: int, episode_return: float, info: Mapping[str, float] | None = None) -> None:

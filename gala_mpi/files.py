@@ -106,7 +106,8 @@ def set_aside(handle: int, nbytes: int, reserved: int) -> int:
     # Not only behind the file: it may have holes, which are written later.
     if stat.f_bavail * stat.f_frsize < nbytes:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    size, ample = os.fstat(handle).st_size, nbytes + RESERVE_STEP_BYTES
+    size = os.fstat(handle).st_size
+    ample = nbytes + RESERVE_STEP_BYTES
     if size + nbytes <= reserved:
         return reserved
     # On a parallel file system each reservation is a request to a server. The last free space is left to checkpoints.

@@ -32,9 +32,11 @@ from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 
 COLUMNS = ["bound", "expected"]
 # Of a long run so many records of each rank are read. Where records are only samples, norms are means of so many.
-RECORDS, TOGETHER = 2000, 10
+RECORDS = 2000
+TOGETHER = 10
 # Shares that differ by less are the same. A graph that needs more rounds for it has a bound only in a shorter run.
-ALIKE, MOST_ROUNDS = 1e-3, 5000
+ALIKE = 1e-3
+MOST_ROUNDS = 5000
 
 
 def interleaved(segment: Segment) -> bool:
@@ -84,9 +86,11 @@ def _of_segment(
     shares = differing(rounds, max(math.ceil(late), 1), (time_s.max() - begin_s) / round_s if alike else math.inf)
     if shares is None:
         return np.full((len(time_s), 2), np.nan)
-    records, sampled = int(by_rank.size().min()), by_rank["update"].diff().gt(1).any()
+    records = int(by_rank.size().min())
+    sampled = by_rank["update"].diff().gt(1).any()
     edges_s = np.linspace(begin_s, rows["time_s"].max(), 1 + (1 + records // TOGETHER if sampled else records))
-    norms, squares = [], []
+    norms = []
+    squares = []
     for _, own in by_rank:
         updates = own["update"].diff().fillna(own["update"].iloc[0] if alike else 0)
         norm = own["update_norm"].ffill().fillna(0)
@@ -113,7 +117,9 @@ def differing(rounds: list[sparse.csr_array], late: int, oldest: float) -> np.nd
     size = rounds[0].shape[0]
     own = [1 - one.sum(axis=1) for one in rounds]
     # From the last round back: by rank, the weights of all ranks' parameters in its distance to the mean.
-    weights, under_way, found = np.eye(size) - 1 / size, [np.zeros((size, size))] * late, []
+    weights = np.eye(size) - 1 / size
+    under_way = [np.zeros((size, size))] * late
+    found = []
     for age in range(MOST_ROUNDS):
         sums = np.abs(weights).sum(axis=1)
         found.append((sums.max(), np.square(weights).sum(axis=1).max()))

@@ -111,7 +111,8 @@ def outputs(args: argparse.Namespace, name: str, *more: str) -> list[Path]:
 
     Raises RunError if one of them cannot be written.
     """
-    out, ending = args.out or args.runs[0], ".png"
+    out = args.out or args.runs[0]
+    ending = ".png"
     if out.suffix[1:].lower() in Figure().canvas.get_supported_filetypes() and not out.is_dir():
         out, name, ending = out.parent, out.stem, out.suffix
     return [output(out, f"{name}{rest}") for rest in (ending, ".csv", *(f"-{word}.csv" for word in more))]

@@ -38,7 +38,8 @@ from gala_analysis.style import GREY, drawing, look, plain
 from gala_analysis.tasks import tasks_of
 from gala_mpi.runs.reader import RunError
 
-RESAMPLES, SEED = 2000, 1
+RESAMPLES = 2000
+SEED = 1
 Scores = list[np.ndarray]
 """Of a group: the scores of its runs on each task."""
 
@@ -63,7 +64,8 @@ def scored(table: pd.DataFrame) -> pd.DataFrame:
     returns = table.groupby("task")["episode_return"]
     table = table.assign(score=table["episode_return"])
     if table["task"].nunique() > 1:
-        low, high = returns.transform("min"), returns.transform("max")
+        low = returns.transform("min")
+        high = returns.transform("max")
         table["score"] = ((table["score"] - low) / (high - low).where(high > low)).fillna(0.5)
     return table
 

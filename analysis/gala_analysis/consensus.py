@@ -50,17 +50,22 @@ LINES = {
 
 def distances(run: Run) -> pd.DataFrame:
     """One row a rank and instant that at least two ranks have; columns as in the module's docstring."""
-    drawn, parts = Sketches(run), []
-    mean, ranks = np.zeros((drawn.length, drawn.dimension)), np.zeros(drawn.length, np.int64)
+    drawn = Sketches(run)
+    parts = []
+    mean = np.zeros((drawn.length, drawn.dimension))
+    ranks = np.zeros(drawn.length, np.int64)
     for about, sketches in drawn:
         mean[about.index] += sketches
         ranks[about.index] += 1
     mean /= np.maximum(ranks, 1)[:, None]
-    norm, begin = np.linalg.norm(mean, axis=1), mean[np.argmax(ranks > 1)]
+    norm = np.linalg.norm(mean, axis=1)
+    begin = mean[np.argmax(ranks > 1)]
     for about, sketches in drawn:
         shared = (ranks[about.index] > 1).nonzero()[0]
-        about, sketches = about.iloc[shared], sketches[shared]
-        distance, mean_norm = np.linalg.norm(sketches - mean[about.index], axis=1), norm[about.index]
+        about = about.iloc[shared]
+        sketches = sketches[shared]
+        distance = np.linalg.norm(sketches - mean[about.index], axis=1)
+        mean_norm = norm[about.index]
         with np.errstate(invalid="ignore", divide="ignore"):
             measured = {"distance_to_mean": distance, "mean_norm": mean_norm, "relative_distance": distance / mean_norm}
         moved = np.linalg.norm(sketches - begin, axis=1)

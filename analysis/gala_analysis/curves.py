@@ -61,7 +61,8 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
 
 def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
     """Sum and count of the rows of each curve, by rank and interval. Of SPEED it is the seconds that a step takes."""
-    meanings, parts = json.loads(table.attributes["meaning"]), []
+    meanings = json.loads(table.attributes["meaning"])
+    parts = []
     for rows in table.pieces():
         interval = (rows["time_s"] // width_s).clip(0, POINTS - 1).astype(int).rename("interval")
         if "name" in rows:
@@ -75,9 +76,11 @@ def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
         # Rows are unevenly spaced: a growth counts as often as it has updates.
         counts = drawn.notna().astype(float)
         drawn[sums], counts[sums] = grown[sums], grown[sums].notna().mul(grown["update"], axis=0)
-        drawn, counts = drawn.add_prefix(f"{table.name}/"), counts.add_prefix(f"{table.name}/")
+        drawn = drawn.add_prefix(f"{table.name}/")
+        counts = counts.add_prefix(f"{table.name}/")
         if table.name == "updates":
-            drawn[SPEED], counts[SPEED] = grown["time_s"], grown["agent_steps"]
+            drawn[SPEED] = grown["time_s"]
+            counts[SPEED] = grown["agent_steps"]
         both = pd.concat({"sum": drawn, "count": counts}, axis=1).swaplevel(axis=1)
         parts.append(both.groupby([rows["rank"], interval]).sum())
     return pd.concat(parts).groupby(level=["rank", "interval"]).sum()

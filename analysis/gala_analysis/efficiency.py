@@ -53,7 +53,9 @@ def frames_per_step(run: Run) -> float:
 def cost(run: Run) -> dict[str, float]:
     """What the run has done, and spent; names as in the module's docstring."""
     last = step_counts(run, 1)
-    ends, spans, held = last.groupby("segment")["time_s"].max(), {}, {}
+    ends = last.groupby("segment")["time_s"].max()
+    spans = {}
+    held = {}
     notes = run.table("events", ["time_s", "update", "kind"], void=True)
     exits = notes[notes["kind"] == "ended"].groupby("segment")["time_s"].max()
     for segment in run.segments:
@@ -64,7 +66,8 @@ def cost(run: Run) -> dict[str, float]:
     final = [last[last["segment"] == run.segments[-1].number]]
     steps = float(total(run, "agent_steps", np.array([ends.max()]), more=final)[0]) - unseen(run) if len(last) else 0.0
     frames = frames_per_step(run) * steps
-    seconds, node_hours = sum(spans.values()), sum(nodes[number] * span for number, span in held.items()) / 3600
+    seconds = sum(spans.values())
+    node_hours = sum(nodes[number] * span for number, span in held.items()) / 3600
     rank_hours = sum(segment.size * spans[segment.number] for segment in run.segments) / 3600
     return {
         "ranks": run.size,
@@ -81,7 +84,8 @@ def cost(run: Run) -> dict[str, float]:
 
 def use(run: Run, spans: dict[int, float], frames: float) -> dict[str, float]:
     """What is known of devices; the first rank of each node looks at them."""
-    nodes, parts = {one.number: one.nodes for one in run.segments}, []
+    nodes = {one.number: one.nodes for one in run.segments}
+    parts = []
     for (rank, number), pieces in by_file(run.pieces("devices", ["update", "device", *MEASURED], void=True)):
         of_device = pd.concat(pieces).groupby("device").agg(MEASURED)
         # Not every device counts its energy.
@@ -95,7 +99,8 @@ def use(run: Run, spans: dict[int, float], frames: float) -> dict[str, float]:
     joules = found["joules"].sum(skipna=False) if whole else np.nan
     # Processors do not tell how much of the time they work. A later start may have had fewer devices.
     gpus = found[found["utilisation"].notna()]
-    devices, seconds = int((gpus["segment"] == gpus["segment"].max()).sum()), gpus["segment"].map(spans)
+    devices = int((gpus["segment"] == gpus["segment"].max()).sum())
+    seconds = gpus["segment"].map(spans)
     always = {number for number, span in spans.items() if span} <= set(gpus["segment"])
     return {
         "devices": devices or np.nan,
@@ -137,7 +142,8 @@ def draw(table: pd.DataFrame, by: str, path: Path) -> None:
             panel.remove()
         for panel, (x, y, label) in zip(axes.flat, panels, strict=False):
             for index, (group, of_group) in enumerate(table.groupby("group", sort=False)):
-                means, style = of_group.groupby(x)[y].mean(), look(index)
+                means = of_group.groupby(x)[y].mean()
+                style = look(index)
                 if y == "frames_per_s":
                     ideal = means.iloc[0] * means.index / means.index[0]
                     panel.plot(means.index, ideal, color=GREY, linewidth=1, label="" if index else "linear scaling")

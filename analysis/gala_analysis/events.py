@@ -27,7 +27,11 @@ OF_UPDATES = {
     "dead units": "90 % of its hidden units were inactive",
 }
 # A critic is dead by the measure by which a run warns of it: the median of so many updates. So are units.
-BLIND_BELOW, DEAD_ABOVE, BLIND_UPDATES, MOST_ROWS, FEWEST_ROWS = 1e-4, 0.9, 500, 50, 10
+BLIND_BELOW = 1e-4
+DEAD_ABOVE = 0.9
+BLIND_UPDATES = 500
+MOST_ROWS = 50
+FEWEST_ROWS = 10
 # Of a host: the least free memory, and how much more may lie on a disk than at the start.
 ROOM_BYTES = 2**30
 # The exit code of a rank that has not ended in order.
@@ -45,7 +49,8 @@ def stretches(
 ) -> np.ndarray:
     """The stretches of rows for which something holds: first and last record, begin, end, and the sum of `amount`."""
     edges = np.flatnonzero(np.diff(holds, prepend=False, append=False))
-    first, last = edges[::2], edges[1::2] - 1
+    first = edges[::2]
+    last = edges[1::2] - 1
     sums = np.concatenate([[0.0], np.cumsum(amount)])
     return np.column_stack([record[first], record[last], begin_s[first], end_s[last], sums[last + 1] - sums[first]])
 
@@ -79,18 +84,26 @@ def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
 
 def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
     """What the table `updates` tells: gaps in it, and all else of OF_UPDATES; and who wrote when."""
-    found, alive = list[Event](), []
+    found = list[Event]()
+    alive = []
     begins_s = {one.number: one.begin_s for one in run.segments}
     for (rank, segment), pieces in by_file(run.pieces("updates", WATCHED, void=True)):
         every = run.number("record_every", segment)
         length = max(min(MOST_ROWS, int(BLIND_UPDATES / every)), FEWEST_ROWS)
         kinds: dict[str, list[np.ndarray]] = {kind: [] for kind in OF_UPDATES}
-        rows, regular, usual_s, from_s, seen = pd.DataFrame(), pd.DataFrame(), [], begins_s[segment], 0
+        rows = pd.DataFrame()
+        regular = pd.DataFrame()
+        usual_s = []
+        from_s = begins_s[segment]
+        seen = 0
         for piece in pieces:
-            old, rows = min(len(rows), 1), pd.concat([rows[-1:], piece])
-            time_s, update = rows["time_s"].to_numpy(), rows["update"].to_numpy()
+            old = min(len(rows), 1)
+            rows = pd.concat([rows[-1:], piece])
+            time_s = rows["time_s"].to_numpy()
+            update = rows["update"].to_numpy()
             new_s = time_s[old:]
-            record, seen = seen + np.arange(len(piece)), seen + len(piece)
+            record = seen + np.arange(len(piece))
+            seen = seen + len(piece)
             # Rows are at most `every` updates apart; those recorded by time, and the last one, are closer.
             missing = (np.diff(update, prepend=update[0])[old:] - 1) // every
             since_s = np.roll(time_s, 1)[old:]
@@ -116,11 +129,14 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
 
 def collapses(rows: pd.DataFrame, length: int, every: float) -> Iterator[tuple[str, np.ndarray]]:
     """The stretches of a dead critic and of dead units, judged over `length` rows that are `every` updates apart."""
-    time_s, record = rows["time_s"].to_numpy(), rows["update"].to_numpy() // every
-    blind, still = rows["explained_variance"].abs() < BLIND_BELOW, rows["dead_units"] > DEAD_ABOVE
+    time_s = rows["time_s"].to_numpy()
+    record = rows["update"].to_numpy() // every
+    blind = rows["explained_variance"].abs() < BLIND_BELOW
+    still = rows["dead_units"] > DEAD_ABOVE
     for kind, holds in (("dead critic", blind), ("dead units", still)):
         # The median of the last rows is beyond a limit if more than half of them are.
-        sums, whole = np.concatenate([[0], np.cumsum(holds)]), max(len(rows) - length + 1, 0)
+        sums = np.concatenate([[0], np.cumsum(holds)])
+        whole = max(len(rows) - length + 1, 0)
         dead = sums[length:] - sums[:whole] > length / 2
         yield kind, stretches(dead, record[length - 1 :], time_s[:whole], time_s[length - 1 :], dead)
 
@@ -188,13 +204,17 @@ def lost(run: Run, apart_s: float) -> Iterator[Event]:
     """Ranks that others heard nothing of."""
     heard = run.pieces("neighbours", ["time_s", "update", "rank", "lost"], void=True)
     for (receiver, _), pieces in by_file(heard, "receiver"):
-        of_sender, seen, last = dict[int, list[np.ndarray]](), 0, -1
+        of_sender = dict[int, list[np.ndarray]]()
+        seen = 0
+        last = -1
         for piece in pieces:
             # The rows of one update are one record.
             record = seen + np.cumsum(np.diff(piece["update"], prepend=last) != 0)
-            seen, last = record[-1], piece["update"].iat[-1]
+            seen = record[-1]
+            last = piece["update"].iat[-1]
             for sender, rows in piece.assign(record=record).groupby("rank") if piece["lost"].any() else ():
-                time_s, holds = rows["time_s"].to_numpy(), rows["lost"].to_numpy(bool)
+                time_s = rows["time_s"].to_numpy()
+                holds = rows["lost"].to_numpy(bool)
                 found = stretches(holds, rows["record"].to_numpy(), time_s, time_s, holds)
                 of_sender.setdefault(int(sender), []).append(found)
         for sender, parts in of_sender.items():
@@ -229,7 +249,8 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
         if first[segment, node] != rank:
             continue
         rows = pd.concat(pieces)
-        time_s, swapped = rows["time_s"].to_numpy(), rows["host_swap_bytes"] - rows["host_swap_bytes"].iat[0]
+        time_s = rows["time_s"].to_numpy()
+        swapped = rows["host_swap_bytes"] - rows["host_swap_bytes"].iat[0]
         for kind, holds, what in (
             ("low memory", rows["host_free_bytes"] < ROOM_BYTES, "less than 1 GiB was free"),
             ("swapping", swapped > ROOM_BYTES, "more than 1 GiB was swapped out"),

@@ -56,7 +56,9 @@ def movements(run: Run) -> pd.DataFrame:
     drawn = Sketches(run, together=2)
     # Distances are taken to the first rank that is there: they are small, and 0 where ranks are alike.
     first = np.full((drawn.length, drawn.dimension), np.nan)
-    begins, moves, sums = np.zeros_like(first), np.zeros_like(first), np.zeros((drawn.length, 7))
+    begins = np.zeros_like(first)
+    moves = np.zeros_like(first)
+    sums = np.zeros((drawn.length, 7))
     for about, sketches in drawn:
         instants = about.index.to_numpy()
         unseen = np.isnan(first[instants, 0])
@@ -64,8 +66,11 @@ def movements(run: Run) -> pd.DataFrame:
         apart = sketches - first[instants]
         # A rank that stands still within a long rollout would pass for uncorrelated.
         old = np.flatnonzero((np.diff(about["instant"]) == 1) & (np.diff(about["update"]) != 0))
-        begin, move, pair = apart[old], apart[old + 1] - apart[old], instants[old]
-        times, updates = about["time_s"].to_numpy(), about["update"].to_numpy()
+        begin = apart[old]
+        move = apart[old + 1] - apart[old]
+        pair = instants[old]
+        times = about["time_s"].to_numpy()
+        updates = about["update"].to_numpy()
         squares = [(one * other).sum(axis=1) for one, other in ((move, move), (begin, begin), (move, begin))]
         begins[pair] += begin
         moves[pair] += move
@@ -73,9 +78,11 @@ def movements(run: Run) -> pd.DataFrame:
     pairs = np.flatnonzero(sums[:, 0] > 1)
     ranks, *means = sums[pairs].T
     begin_s, end_s, updates, single, apart, back = (one / ranks for one in means)
-    begin, move = begins[pairs] / ranks[:, None], moves[pairs] / ranks[:, None]
+    begin = begins[pairs] / ranks[:, None]
+    move = moves[pairs] / ranks[:, None]
     common = np.square(move + first[pairs + 1] - first[pairs]).sum(axis=1)
-    single, apart = single - np.square(move).sum(axis=1), apart - np.square(begin).sum(axis=1)
+    single = single - np.square(move).sum(axis=1)
+    apart = apart - np.square(begin).sum(axis=1)
     back = (move * begin).sum(axis=1) - back
     columns = (begin_s, end_s, ranks.astype(int), updates, common, ranks * single, ranks * apart, ranks * back)
     return pd.DataFrame(dict(zip([*COLUMNS[:4], "common", "single", "apart", "back"], columns, strict=True)))
@@ -94,14 +101,17 @@ def measured(run: Run) -> pd.DataFrame:
     for about, sketches in drawn:
         norms = np.linalg.norm(sketches.astype(float), axis=1)
         good = (norms > 0) & np.isfinite(norms)
-        instants, sketches, norms = about.index[good], sketches[good], norms[good]
+        instants = about.index[good]
+        sketches = sketches[good]
+        norms = norms[good]
         totals[instants] += sketches
         directions[instants] += sketches / norms[:, None]
         sums[:, instants] += [np.ones(len(norms)), about["time_s"][good], norms**2]
     several = sums[0] > 1
     ranks, times_s, squares = sums[:, several]
     total, direction = (np.square(one[several]).sum(axis=1) for one in (totals, directions))
-    correlation, diversity = (direction - ranks) / (ranks * (ranks - 1)), squares / np.where(total > 0, total, np.nan)
+    correlation = (direction - ranks) / (ranks * (ranks - 1))
+    diversity = squares / np.where(total > 0, total, np.nan)
     columns = (times_s / ranks, times_s / ranks, ranks.astype(int), 1, 0.0, correlation, diversity)
     return pd.DataFrame(dict(zip(COLUMNS, columns, strict=True)))
 

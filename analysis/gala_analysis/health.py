@@ -56,7 +56,8 @@ LOOKS = {
     "resumed": (GREEN, "^"),
 }
 # Events of a run, and ranks of one, that are told in words.
-TOLD, NAMED = 30, 10
+TOLD = 30
+NAMED = 10
 # What comes over several ranks within so many seconds is told as one.
 SAME_S = 1.0
 Line = tuple[float, float, str, str, str]
@@ -114,7 +115,8 @@ def foremost(lines: Iterable[Line]) -> list[Line]:
 def told(found: pd.DataFrame) -> Iterator[Line]:
     """Begin, end, ranks, kind and what of the events; what came over many ranks at once is one."""
     rows = found.sort_values(["kind", "what", "begin_s"], kind="stable")
-    words, times = rows[["kind", "what"]], rows[["begin_s", "end_s"]]
+    words = rows[["kind", "what"]]
+    times = rows[["begin_s", "end_s"]]
     new = (words != words.shift()).any(axis=1) | (times.diff().abs() > SAME_S).any(axis=1)
     first = {column: (column, "first") for column in COLUMNS}
     alike = rows.groupby(new.cumsum()).agg(**first, ranks=("rank", lambda ranks: sorted(set(ranks))))

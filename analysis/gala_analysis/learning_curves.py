@@ -57,7 +57,8 @@ def total(
     if not len(time_s):
         return np.zeros(0)
     tables = [run.table(name, ["time_s", "update", "agent_steps"], most=POINTS) for name in ("updates", "episodes")]
-    known, summed = pd.concat([*tables, *filter(len, [within_updates(run, POINTS)]), *more]), np.zeros(len(time_s))
+    known = pd.concat([*tables, *filter(len, [within_updates(run, POINTS)]), *more])
+    summed = np.zeros(len(time_s))
     # A segment that went on from others has its own ranks, which count from what those had.
     firsts = [run.segments[0], *(segment for segment in run.segments[1:] if segment.resumed is not None)]
     for first, following in itertools.zip_longest(firsts, firsts[1:]):
@@ -83,7 +84,8 @@ def total(
 
 def unseen(run: Run) -> float:
     """The steps that all ranks together have taken in starts whose files are missing."""
-    found, number = 0.0, 0
+    found = 0.0
+    number = 0
     for segment in run.segments:
         if segment.number > number and segment.resumed:
             begin_s = segment.begin_s
@@ -95,15 +97,19 @@ def unseen(run: Run) -> float:
 
 def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.DataFrame:
     """Episodes in the order of their ends over all ranks; columns as in the module's docstring, but for the group."""
-    every, seen = max(-(-run.rows("episodes") // points), 1), 0
-    running, rows, last = RunningMeans(run, window), [], None
+    every = max(-(-run.rows("episodes") // points), 1)
+    seen = 0
+    running = RunningMeans(run, window)
+    rows = []
+    last = None
 
     def note(time_s: float, number: int, value: float) -> None:
         (mean,), provisional, decisive = running.at(time_s)
         rows.append((time_s, number, value, mean.value, mean.episodes, provisional, decisive))
 
     for piece in run.by_time("episodes", ["time_s", "update", "env_index", "episode_return"]):
-        numbers, seen = np.arange(len(piece)) + seen, seen + len(piece)
+        numbers = np.arange(len(piece)) + seen
+        seen = seen + len(piece)
         for one in running.needed(piece.assign(number=numbers + 1, point=numbers // every), "point").itertuples():
             running.add(one.segment, one.rank, one.env_index, one.episode_return)
             last = one.time_s, one.number, one.episode_return
@@ -143,7 +149,8 @@ def unbiased(data: pd.DataFrame) -> pd.DataFrame:
 def metric_curves(run: Run, window: int) -> pd.DataFrame:
     """The points of the user's metrics; columns as in the module's docstring, but for the run and the group."""
     found = user_metrics.points(run, window)
-    time_s, known = found["time_s"].to_numpy(float), found["total_steps"].to_numpy(float)
+    time_s = found["time_s"].to_numpy(float)
+    known = found["total_steps"].to_numpy(float)
     steps = np.where(np.isnan(known), total(run, "agent_steps", time_s), known).round().astype(np.int64)
     found = found.assign(agent_steps=steps, updates=total(run, "update", time_s, mean=True))
     return found[["table", "name", "time_s", "agent_steps", "updates", "value", "given", "episodes_in_window"]]
@@ -159,7 +166,8 @@ def seams(run: Run) -> pd.DataFrame:
 def band(curves: Sequence[pd.DataFrame], along: str) -> pd.DataFrame:
     """The mean of several curves, the least and the greatest, where all of them are known."""
     curves = [unbiased(data) for data in curves]
-    begin, end = max(data[along].iloc[0] for data in curves), min(data[along].iloc[-1] for data in curves)
+    begin = max(data[along].iloc[0] for data in curves)
+    end = min(data[along].iloc[-1] for data in curves)
     grid = np.linspace(begin, max(begin, end), GRID)
     lines = np.array([np.interp(grid, data[along], data["mean_return"]) for data in curves])
     values = {"mean_return": lines.mean(axis=0), "low": lines.min(axis=0), "high": lines.max(axis=0)}
@@ -186,7 +194,8 @@ def draw_runs(axes: Axes, curves: dict[Given, pd.DataFrame], along: str, unit: f
 def draw_groups(axes: Axes, runs: Collection[Given], bands: dict[str, pd.DataFrame], along: str, unit: float) -> None:
     """A line and a band for each group, with the seams of its runs as far as that goes."""
     for index, (group, data) in enumerate(bands.items()):
-        style, number = look(index), int(data["runs"].iloc[0])
+        style = look(index)
+        number = int(data["runs"].iloc[0])
         places = pd.concat([seams(given.run)[along] for given in runs if given.group == group])
         draw_seams(axes, places[places <= data[along].iloc[-1]] / unit, style["color"])
         label = f"{plain(group)}: {number} run{'s'[: number > 1]}"
@@ -217,7 +226,8 @@ def write_metrics(runs: Iterable[Given], x: str, window: int, beside: Path) -> l
 
 def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: str, window: int, path: Path) -> None:
     """The runs, or the groups if there are some."""
-    along, runs = COLUMNS[x], [given.run for given in curves]
+    along = COLUMNS[x]
+    runs = [given.run for given in curves]
     unit, label = x_axis(curves.values(), x)
     with drawing(path) as (_, ((axes,),)):
         if bands:
@@ -261,7 +271,8 @@ def main(arguments: Sequence[str]) -> None:
         if data.empty:
             say(f"{given}: no episode has ended yet")
             continue
-        last, full = data.iloc[-1], trusted(data)
+        last = data.iloc[-1]
+        full = trusted(data)
         final, best = (legible(one, 2, commas=False) for one in (last["mean_return"], full["mean_return"].max()))
         say(
             f"{given}: {count_of(last['episodes'], 'episode')}, {count_of(last['agent_steps'], 'agent step')} in "

@@ -19,7 +19,9 @@ class Progress:
     """Tells a terminal how much of some rows is read, if that takes longer than some seconds."""
 
     def __init__(self, what: str, rows: int) -> None:
-        self._what, self._rows, self._read = what, rows, 0
+        self._what = what
+        self._rows = rows
+        self._read = 0
         self._next_s = time.monotonic() + PATIENCE_S
 
     def read(self, rows: int) -> None:

@@ -31,7 +31,8 @@ def piece_of(
         empty = dict.fromkeys(only or TYPES[name].names, np.empty(0, object))
         return pd.DataFrame({**labels, **empty}), None
     table = StoredTable(file, name)
-    length, dtype = table.length, table.dtype
+    length = table.length
+    dtype = table.dtype
     wanted = list(only or dtype.names)
     columns = [column for column in wanted if column in dtype.names]
     end = begin + max(most_bytes // sum(dtype[column].itemsize for column in columns), 1)
@@ -39,7 +40,8 @@ def piece_of(
     if most is not None:
         step = max(-(-length // most), 1)
         # The last one is the sum of all.
-        rows, end = slice(max(length - 1, 0) % step, None, step), length
+        rows = slice(max(length - 1, 0) % step, None, step)
+        end = length
     read = table.read(columns, rows)
     found = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
     return pd.DataFrame({**labels, **found}), end if end < length else None

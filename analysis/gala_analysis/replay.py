@@ -23,7 +23,8 @@ from gala_analysis.runs import Run
 from gala_mpi.runs.reader import RunError
 
 # Of all ranks: rows of `neighbours` or of `updates`, and those rows times sketches. Either takes some seconds.
-MOST_ROWS, MOST_WORK = 200_000, 2e9
+MOST_ROWS = 200_000
+MOST_WORK = 2e9
 
 Update = tuple[int, int]
 """A rank, and the number of one of its updates. Number 0 stands for the parameters that all begin with."""

@@ -29,11 +29,15 @@ class RunningMeans:
     """Takes a run's episodes in the order of time. The means cover about `window` of them; `keys` are info keys."""
 
     def __init__(self, run: Run, window: int, keys: Sequence[str] = ()) -> None:
-        self._run, self._window, self._keys = run, window, keys
+        self._run = run
+        self._window = window
+        self._keys = keys
         self._segments = {one.number: one for one in run.segments}
         self._simulators = {n: math.ceil(min(_setting(run, "simulators", n, 1), SIMULATORS)) for n in self._segments}
         self._ranks: dict[int, RecentEpisodes] = {}
-        self._segment, self._environment, self._open = -1, "", set[int]()
+        self._segment = -1
+        self._environment = ""
+        self._open = set[int]()
         self._silent_s: dict[tuple[int, int], float] = {}
         updates = run.table("updates", ["time_s", "update"], most=100)
         for (segment, rank), times in updates.groupby(["segment", "rank"])["time_s"]:
@@ -55,10 +59,12 @@ class RunningMeans:
             self._ranks[rank].add(simulator, value, info)
 
     def _begin(self, number: int) -> None:
-        segment, simulators = self._segments[number], self._simulators[number]
+        segment = self._segments[number]
+        simulators = self._simulators[number]
         environment = environment_of(segment.config)
         before = self._ranks if environment == self._environment else {}
-        self._segment, self._environment = number, environment
+        self._segment = number
+        self._environment = environment
         self._open = {rank for rank, path in segment.files.items() if left_open(path)}
         self._ranks = {
             rank: RecentEpisodes(simulators, segment.size, self._keys, self._window) for rank in segment.files

@@ -31,7 +31,8 @@ from gala_mpi.runs.segments import NAMED, Segment, segments_of
 from gala_mpi.settings.upgrade import upgrade_settings
 
 # What the frames that a reader holds take together, and each of them at least.
-HELD_BYTES, LEAST_BYTES = 2**25, 2**16
+HELD_BYTES = 2**25
+LEAST_BYTES = 2**16
 NOTHING = pd.DataFrame()
 # What the column of the writer is called in tables that have a `rank` of their own.
 WRITERS = {"neighbours": "receiver", "events": "writer"}
@@ -162,11 +163,13 @@ class Run:
         """
         _check_names(name, only)
         files = [(rank, index) for rank in self.ranks for index, one in enumerate(self.segments) if rank in one.files]
-        piece_bytes, errors = max(HELD_BYTES // (len(files) if together else 1), LEAST_BYTES), list[DamagedError]()
+        piece_bytes = max(HELD_BYTES // (len(files) if together else 1), LEAST_BYTES)
+        errors = list[DamagedError]()
         progress = Progress(f"{self.folder}: {name}", 0 if most else self.rows(name))
 
         def stream(rank: int, index: int) -> Iterator[pd.DataFrame]:
-            path, begin = self.segments[index].files[rank], 0
+            path = self.segments[index].files[rank]
+            begin = 0
             filters = not void and self.last_update(rank, index) < math.inf
             wanted = [*only, "time_s"] if filters and only and "time_s" not in only else only
             labels = {WRITERS.get(name, "rank"): rank, "segment": self.segments[index].number}

@@ -11,7 +11,8 @@ from gala_analysis.runs import Run
 from gala_mpi.runs.reader import RunError
 
 # Of a long run so many instants are read, at even distances; fewer if sketches of all of them take more than this.
-INSTANTS, MOST_NUMBERS = 1000, 2**25
+INSTANTS = 1000
+MOST_NUMBERS = 2**25
 
 
 class Sketches:
@@ -23,7 +24,8 @@ class Sketches:
     """
 
     def __init__(self, run: Run, together: int = 1, table: str = "sketches") -> None:
-        self._run, self._table = run, table
+        self._run = run
+        self._table = table
         self.interval_s, self.dimension = sketching(run)
         last_s = run.table(table, ["time_s", "update"], void=True, most=1)["time_s"].max()
         instants = max(int(np.nan_to_num(last_s / self.interval_s, posinf=0)), 0)
@@ -68,7 +70,8 @@ def sketching(run: Run) -> tuple[float, int]:
     """The seconds between two sketches, and the numbers of each."""
     attributes = run.attributes("sketches")
     try:
-        interval_s, dimension = float(attributes["interval_s"]), int(attributes["dimension"])
+        interval_s = float(attributes["interval_s"])
+        dimension = int(attributes["dimension"])
     except (KeyError, TypeError, ValueError) as error:
         raise RunError(f"{run.folder}: interval or dimension of sketches is not a number ({error})") from error
     if not (0 < interval_s < np.inf and dimension > 0):

@@ -46,8 +46,11 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     are some at even distances, from which medians and the like are taken; the greatest is that of all. Raises RunError
     if there are ranks that the run has not.
     """
-    size, every = max(segment.size for segment in run.segments), max(run.rows("neighbours") // RECORDS, 1)
-    edge, sums, kept = ["receiver", "rank"], [], []
+    size = max(segment.size for segment in run.segments)
+    every = max(run.rows("neighbours") // RECORDS, 1)
+    edge = ["receiver", "rank"]
+    sums = []
+    kept = []
     for piece in run.pieces("neighbours", ["time_s", "update", "rank", *MEASURES, "lost"]):
         if not piece["rank"].between(0, size - 1).all():
             raise RunError(f"{run.folder}: damaged table neighbours: a sender is not among ranks 0 to {size - 1}")
@@ -57,7 +60,8 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
         # All edges of a rank are recorded at the same updates.
         chosen = present & (piece["update"].to_numpy() % (between * every) < between)
         kept.append(piece.loc[chosen, [*edge, "time_s", *MEASURES]])
-    sample, whole = pd.concat(kept, ignore_index=True), pd.concat(sums).groupby(edge)
+    sample = pd.concat(kept, ignore_index=True)
+    whole = pd.concat(sums).groupby(edge)
     table = whole[["records", "lost"]].sum()
     table["lost"] = table["lost"] / table["records"]
     measures = sample.groupby(edge)[[*MEASURES]]
@@ -83,7 +87,8 @@ def summed(piece: pd.DataFrame, present: np.ndarray) -> pd.DataFrame:
     pandas would take five times as long, and there may be a billion rows.
     """
     senders = piece["rank"].to_numpy()
-    records, heard = np.bincount(senders), senders[present]
+    records = np.bincount(senders)
+    heard = senders[present]
     known = np.flatnonzero(records)
     found = {"records": records, "lost": records - np.bincount(heard, minlength=len(records))}
     for column in MEASURES:
@@ -165,7 +170,8 @@ def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]], pa
                 continue
             heat(figure, age, table.assign(ms=1e3 * table["age_median_s"]), "ms", "median age (ms)")
             heat(figure, stale, table, "staleness_median", f"median staleness ({unit_of(given.run)})")
-            heard, edge = heard.assign(ms=1e3 * heard["message_age_s"]), oldest(table)
+            heard = heard.assign(ms=1e3 * heard["message_age_s"])
+            edge = oldest(table)
             distribution(ages, heard, "ms", "age of the last mixed message (ms)", edge)
             distribution(updates, heard, "staleness", f"staleness ({unit_of(given.run)})", edge)
             for panel in below:
@@ -185,7 +191,8 @@ def tell(name: str, table: pd.DataFrame, heard: pd.DataFrame, messages: pd.DataF
         say(f"{name}: no gossip messages were recorded")
         return
     receiver, sender = oldest(table)
-    usual_ms, oldest_ms = 1e3 * heard["message_age_s"].median(), 1e3 * table["age_median_s"].max()
+    usual_ms = 1e3 * heard["message_age_s"].median()
+    oldest_ms = 1e3 * table["age_median_s"].max()
     came = max(messages[list(FATES)].to_numpy().sum(), 1)
     say(
         f"{name}: {len(table)} edges; messages are {rounded(usual_ms)} ms old (median), the oldest from rank "

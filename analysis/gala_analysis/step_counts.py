@@ -37,14 +37,16 @@ def step_counts(run: Run, most: int) -> pd.DataFrame:
     whole, newest = (
         run.table(name, Count._fields, void=True, most=n) for name, n in (("updates", most), ("episodes", 1))
     )
-    updates, episodes = _by_file(whole, within_updates(run, most, void=True)), _by_file(newest)
+    updates = _by_file(whole, within_updates(run, most, void=True))
+    episodes = _by_file(newest)
     notes = run.table("events", ["time_s", "update", "kind"], void=True)
     exits = {(row.writer, row.segment): row for row in notes[notes["kind"] == "ended"].itertuples()}
     frames = []
     for segment in run.segments:
         for rank in segment.files:
             key = rank, segment.number
-            start, rows = _start(segment, rank), updates.get(key)
+            start = _start(segment, rank)
+            rows = updates.get(key)
             first, last = (start, start) if rows is None else (Count(*rows.iloc[0]), Count(*rows.iloc[-1]))
             ends = [Count(*episodes[key].iloc[-1])] if key in episodes else []
             if key in exits:
@@ -80,7 +82,8 @@ def _follows(earlier: Count, later: Count) -> bool:
 
 def _exit(run: Run, segment: Segment, start: Count, known: Count, time_s: float, update: float) -> Iterator[Count]:
     """The counters at an exit, which logs no steps, unless the latest `known` ones are of the same update."""
-    more, done = update - known.update, known.update - start.update
+    more = update - known.update
+    done = known.update - start.update
     if more <= 0:
         return
     if done > 0:

@@ -73,7 +73,8 @@ def to_hdf5(run: Run, folder: Path) -> list[Path]:
     ):
         file.attrs.update({"run_id": run.run_id, "env_id": run.env_id, "config": json.dumps(run.config)})
         for table in tables_of(run):
-            ends, kind = np.cumsum([part.rows for part in table.parts]), _of_all(table)
+            ends = np.cumsum([part.rows for part in table.parts])
+            kind = _of_all(table)
             rows, writers = (h5py.VirtualLayout((int(ends[-1]),), kind) for kind in (kind, WRITER))
             for part, end in zip(table.parts, ends.tolist(), strict=True):
                 if part.rows:

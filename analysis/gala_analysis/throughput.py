@@ -40,7 +40,8 @@ PARTS = {
 }
 OWN = [part for part in PARTS if part != "exchange"]
 SUMS = ["seconds", "agent_steps", "updates", *PARTS]
-STRAGGLES, MANY = 1.25, 32
+STRAGGLES = 1.25
+MANY = 32
 # Of a long run so many records of each rank are read, at even distances: all are running sums.
 RECORDS = 2000
 
@@ -58,7 +59,8 @@ def intervals(run: Run, number: int, name: str) -> pd.DataFrame:
         profile[part] = profile[list(columns)].sum(axis=1)
     spent = dict(iter(profile.groupby(["rank", "segment"])))
     edges = np.linspace(steps["time_s"].min(), steps["time_s"].max(), number + 1) if len(steps) else np.zeros(1)
-    keys, parts = ["begin_s", "end_s", "rank"], []
+    keys = ["begin_s", "end_s", "rank"]
+    parts = []
     for key, rows in steps.groupby(["rank", "segment"]):
         sums = rows.assign(**phases(run, rows, spent.get(key)))
         done = {name: growth(sums, name, edges) for name in SUMS}
@@ -77,12 +79,14 @@ def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[s
     update = rows["update"].to_numpy(float)
     if profile is None:
         return dict.fromkeys(PARTS, np.zeros(len(update)))
-    known, sums = profile["update"].to_numpy(float), profile[[*PARTS]].to_numpy(float)
+    known = profile["update"].to_numpy(float)
+    sums = profile[[*PARTS]].to_numpy(float)
     segment = next(one for one in run.segments if one.number == rows["segment"].iat[0])
     # Sums continue from a rank's own checkpoint, and otherwise start at 0.
     continued = segment.went_on(int(rows["rank"].iat[0])) is not None
     if len(known) == 1 or (not continued and update[0] < known[0]):
-        known, sums = np.insert(known, 0, 0 if continued else update[0]), np.insert(sums, 0, 0, axis=0)
+        known = np.insert(known, 0, 0 if continued else update[0])
+        sums = np.insert(sums, 0, 0, axis=0)
     beyond = (update - update.clip(known[0], known[-1])) / max(known[-1] - known[0], 1)
     return {
         part: np.interp(update, known, one) + beyond * (one[-1] - one[0])
@@ -106,7 +110,8 @@ def growth(rows: pd.DataFrame, column: str, edges_s: np.ndarray) -> np.ndarray:
 def speeds(run: Run, edges_s: np.ndarray) -> np.ndarray:
     """Steps per second of all ranks together between these instants; NaN where no progress is known."""
     rows = until_the_next_start(run, step_counts(run, RECORDS))
-    longest, steps = np.zeros(len(edges_s) - 1), np.zeros(len(edges_s) - 1)
+    longest = np.zeros(len(edges_s) - 1)
+    steps = np.zeros(len(edges_s) - 1)
     for _, of_rank in rows.groupby("rank"):
         seconds = np.zeros(len(steps))
         for _, own in of_rank.groupby("segment"):
@@ -121,7 +126,8 @@ def until_the_next_start(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
 
     Ranks write their checkpoints one after the other. So when all were killed, some lost more of it than others.
     """
-    until_s, next_s = {}, np.inf
+    until_s = {}
+    next_s = np.inf
     for segment in reversed(run.segments):
         until_s[segment.number] = next_s
         next_s = min(next_s, segment.begin_s) if segment.resumed else next_s
@@ -148,12 +154,14 @@ def stragglers(data: pd.DataFrame) -> dict[int, str]:
     """
     data = profiled(data).set_index("begin_s")
     times = data[OWN].assign(all=data[OWN].sum(axis=1)).div(data["updates"], axis=0)
-    of_all, places = times.groupby(level=0).median(), data.groupby("rank").indices
+    of_all = times.groupby(level=0).median()
+    places = data.groupby("rank").indices
     found = {}
     for rank, own in places.items():
         # Of many ranks one more or less changes no median.
         usual = of_all if len(places) > MANY else times[data["rank"] != rank].groupby(level=0).median()
-        mine, updates = times.iloc[own], data["updates"].iloc[own]
+        mine = times.iloc[own]
+        updates = data["updates"].iloc[own]
         both = usual.index.intersection(mine.index)
         took, others = (one.loc[both].mul(updates[both], axis=0).sum() for one in (mine, usual))
         if took["all"] > STRAGGLES * others["all"]:
@@ -192,7 +200,8 @@ def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
     size = (max(7.5, 3.2 * len(tables)), 7.5)
     with drawing(path, 3, len(tables), size, sharex="col", sharey="row") as (figure, axes):
         for column, (given, data) in enumerate(tables.items()):
-            whole, (top, middle, bottom) = in_all(data), axes[:, column]
+            whole = in_all(data)
+            (top, middle, bottom) = axes[:, column]
             unit_s, label = clock(data["end_s"].max())
             time = whole["begin_s"] / unit_s
             top.set_title(f"{plain(str(given))}: {given.run.sizes}", wrap=True)

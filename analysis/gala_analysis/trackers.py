@@ -20,7 +20,8 @@ from gala_mpi.runs.reader import read_file
 
 PROJECT = "gala-mpi"
 # The most that MLflow takes at once.
-METRICS, PARAMETERS = 1000, 100
+METRICS = 1000
+PARAMETERS = 100
 
 
 def to_tensorboard(run: Run, folder: Path) -> list[str]:
@@ -71,7 +72,8 @@ def to_mlflow(run: Run, folder: Path) -> list[str]:
     from mlflow import MlflowClient
     from mlflow.entities import Metric, Param
 
-    began_s, (_, table) = _began_s(run), next(curves(run))
+    began_s = _began_s(run)
+    (_, table) = next(curves(run))
     metrics = [
         Metric(mlflow_name(tag), value, round(1000 * (began_s + time_s)), steps)
         for time_s, steps, values in _points(table)
@@ -84,7 +86,8 @@ def to_mlflow(run: Run, folder: Path) -> list[str]:
     ]
     folder.mkdir(parents=True, exist_ok=True)
     place = os.environ.get("MLFLOW_TRACKING_URI", f"sqlite:///{folder.resolve()}/mlflow.db")
-    client, project = MlflowClient(place), os.environ.get("MLFLOW_EXPERIMENT_NAME", PROJECT)
+    client = MlflowClient(place)
+    project = os.environ.get("MLFLOW_EXPERIMENT_NAME", PROJECT)
     known = client.get_experiment_by_name(project)
     experiment = known.experiment_id if known else client.create_experiment(project)
     log = client.create_run(experiment, start_time=round(1000 * began_s), run_name=_name(run)).info.run_id

@@ -27,7 +27,8 @@ MEANINGS = {
 COLUMNS = ["table", "name", "time_s", "total_steps", "value", "given", "episodes_in_window"]
 NAMED = ["time_s", "update", "name", "value"]
 # Points of a curve, and panels of a figure or a page.
-POINTS, PANELS = 200, 36
+POINTS = 200
+PANELS = 36
 
 
 def points(run: Run, window: int) -> pd.DataFrame:
@@ -59,7 +60,8 @@ def _interval_s(run: Run, table: str) -> float:
 
 def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
     """Each key's mean as in the progress line, at the end of each interval."""
-    episodes, infos = _last_episodes(run, window), defaultdict[tuple[int, int, int], dict[str, float]](dict)
+    episodes = _last_episodes(run, window)
+    infos = defaultdict[tuple[int, int, int], dict[str, float]](dict)
     if episodes.empty:
         return
     keys: dict[str, None] = {}
@@ -69,7 +71,8 @@ def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
             infos[one.segment, one.rank, one.episode][one.name] = one.value
     # Files of schema 1 have no info keys, which does not make failures of their episodes.
     episodes = episodes[episodes["segment"] >= min(infos, default=(0,))[0]]
-    running, rows = RunningMeans(run, window, list(keys)), []
+    running = RunningMeans(run, window, list(keys))
+    rows = []
     for _, interval in itertools.groupby(episodes.itertuples(), lambda one: one.interval):
         for one in interval:
             running.add(one.segment, one.rank, one.env_index, 0.0, infos[one.segment, one.rank, one.episode])
@@ -80,7 +83,10 @@ def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
 
 def _last_episodes(run: Run, window: int) -> pd.DataFrame:
     """Those that are in a mean at the end of their `interval`, by time; `episode` is the number in their file."""
-    width_s, running, seen, kept = _interval_s(run, "episodes"), RunningMeans(run, window), Counter[object](), []
+    width_s = _interval_s(run, "episodes")
+    running = RunningMeans(run, window)
+    seen = Counter[object]()
+    kept = []
     for piece in filter(len, run.pieces("episodes", ["time_s", "update", "env_index"])):
         file = piece["segment"].iat[0], piece["rank"].iat[0]
         marked = piece.assign(episode=seen[file] + np.arange(len(piece)), interval=piece["time_s"] // width_s)
@@ -91,7 +97,8 @@ def _last_episodes(run: Run, window: int) -> pd.DataFrame:
 
 def _interval_means(run: Run) -> Iterator[pd.DataFrame]:
     """For each scalar the mean of the values that any rank recorded in an interval."""
-    width_s, keys = _interval_s(run, "scalars"), ["name", "interval"]
+    width_s = _interval_s(run, "scalars")
+    keys = ["name", "interval"]
     sums = [
         rows.assign(interval=rows["time_s"] // width_s, count=1).groupby(keys)[["time_s", "value", "count"]].sum()
         for rows in filter(len, map(finite, run.pieces("scalars", NAMED)))
@@ -108,7 +115,8 @@ def by_metric(found: pd.DataFrame) -> dict[tuple[str, str], pd.DataFrame]:
 
 def draw(runs: list[tuple[str, pd.DataFrame]], along: str, unit: float, label: str, window: int, path: Path) -> None:
     """A panel for each of the first PANELS metrics, with a line for each run. Runs of one label look alike."""
-    curves, labels = [(name, by_metric(found)) for name, found in runs], list(dict(runs))
+    curves = [(name, by_metric(found)) for name, found in runs]
+    labels = list(dict(runs))
     keys = list(dict.fromkeys(key for _, metrics in curves for key in metrics))[:PANELS]
     columns = min(len(keys), 2)
     rows = -(-len(keys) // columns)

@@ -165,7 +165,8 @@ def decode(data: bytes) -> tuple[Facts, Tensors]:
     try:
         tensors = load(data)
         metadata = _metadata(data[8 : 8 + length])
-        text, digest = metadata["facts"], metadata["digest"]
+        text = metadata["facts"]
+        digest = metadata["digest"]
         found = _digest(text, tensors)
     except (SafetensorError, KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise ValueError(f"it is not a gala-mpi checkpoint ({first_line(error)})") from error
@@ -230,7 +231,8 @@ class CheckpointFolder:
     """
 
     def __init__(self, run: Path, rank: int, keep: int = 1) -> None:
-        self.run, self.path = run, run / FOLDER / f"rank-{rank:05d}"
+        self.run = run
+        self.path = run / FOLDER / f"rank-{rank:05d}"
         self._keep = keep
         for folder in (self.path.parent, self.path):
             if folder.is_symlink() or (folder.exists() and not folder.is_dir()):
@@ -321,7 +323,8 @@ def newest_checkpoints(run: Path) -> list[Path]:
 
 def ranks_with_checkpoints(run: Path) -> list[int]:
     """Ranks that have a folder for checkpoints in a run, ascending."""
-    folder, found = run / FOLDER, []
+    folder = run / FOLDER
+    found = []
     if folder.is_dir() and not folder.is_symlink():
         found = [int(match[1]) for path in folder.iterdir() if (match := RANK.fullmatch(path.name))]
     return sorted(found)

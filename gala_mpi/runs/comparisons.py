@@ -18,7 +18,9 @@ COMPARISONS_FILE = "baselines.json"
 FORMAT = 2
 # The oldest comparisons give way.
 MOST = 50
-BETTER, WORSE, UNDECIDED = "better", "worse", "undecided"
+BETTER = "better"
+WORSE = "worse"
+UNDECIDED = "undecided"
 EQUAL = "equal"
 FAILS_MORE = "fails more often"
 # An option, and its argument key=value as `shlex.quote` writes it. The second group is the key.

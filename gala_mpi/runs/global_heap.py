@@ -13,7 +13,8 @@ import struct
 SIGNATURE = b"GCOL\x01"
 # Of an object: index, 6 unused bytes, size. The heap's own header has its size in the same place.
 HEADER = struct.Struct("<H6xQ")
-FREE_SPACE, ALIGNMENT = 0, 8
+FREE_SPACE = 0
+ALIGNMENT = 8
 LARGEST_BYTES = 2**26
 
 

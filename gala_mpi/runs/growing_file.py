@@ -20,8 +20,12 @@ import numpy as np
 from gala_mpi.runs.global_heap import check_heap
 
 # The superblock, of version 3: where it says who has the file open, where the file ends, and its own checksum.
-SIGNATURE, VERSION, LENGTH = b"\x89HDF\r\n\x1a\n", 3, 48
-OPEN_FOR, END, CHECKSUM = 11, slice(28, 36), slice(44, 48)
+SIGNATURE = b"\x89HDF\r\n\x1a\n"
+VERSION = 3
+LENGTH = 48
+OPEN_FOR = 11
+END = slice(28, 36)
+CHECKSUM = slice(44, 48)
 MASK = 0xFFFFFFFF
 
 
@@ -56,13 +60,15 @@ class _AsIfClosed(io.FileIO):
         head = bytearray(self.read(LENGTH))
         self.left_open = _tells_of_a_writer(head)
         if self.left_open or (cut and len(head) == LENGTH and head[:9] == SIGNATURE + bytes([VERSION])):
-            head[OPEN_FOR], head[END] = 0, os.fstat(self.fileno()).st_size.to_bytes(8, "little")
+            head[OPEN_FOR] = 0
+            head[END] = os.fstat(self.fileno()).st_size.to_bytes(8, "little")
             head[CHECKSUM] = checksum(head[: CHECKSUM.start]).to_bytes(4, "little")
         self._head = bytes(head)
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         """Read from the current place."""
-        at, count = self.tell(), super().readinto(buffer) or 0
+        at = self.tell()
+        count = super().readinto(buffer) or 0
         if at < LENGTH:
             known = self._head[at : at + count]
             buffer[: len(known)] = known
@@ -75,7 +81,9 @@ def checksum(data: bytes | bytearray) -> int:
     words: list[int] = np.frombuffer(data, "<u4").tolist()
     a = b = c = (0xDEADBEEF + len(data)) & MASK
     while len(words) > 3:
-        a, b, c = (a + words[0]) & MASK, (b + words[1]) & MASK, (c + words[2]) & MASK
+        a = (a + words[0]) & MASK
+        b = (b + words[1]) & MASK
+        c = (c + words[2]) & MASK
         for bits in (4, 6, 8, 16, 19, 4):
             a, b, c = b, (c + b) & MASK, ((a - c) & MASK) ^ _rotated(c, bits)
         del words[:3]

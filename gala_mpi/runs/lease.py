@@ -102,7 +102,9 @@ class Pulse:
     """The lease for who looks again and again, and never waits."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._found, self._since_s = folder, _look(folder), time.monotonic()
+        self._folder = folder
+        self._found = _look(folder)
+        self._since_s = time.monotonic()
         self.beats = False
         """Whether it has been touched since the first look."""
 
@@ -113,7 +115,9 @@ class Pulse:
         """
         found = _look(self._folder)
         if found != self._found:
-            self._found, self._since_s, self.beats = found, time.monotonic(), True
+            self._found = found
+            self._since_s = time.monotonic()
+            self.beats = True
         end = found.end if found is not None and found.segment >= last else GOES_ON
         return end, time.monotonic() - self._since_s
 
@@ -153,8 +157,10 @@ def _look(folder: Path) -> _Found | None:
         raise LeaseError(f"{LEASE_FILE} cannot be read ({first_line(error)}): {REMEDY}") from error
     if not isinstance(content, dict):
         content = {}
-    run_id, segment = content.get("run_id"), content.get("segment")
-    code, steps = content.get("code"), content.get("steps")
+    run_id = content.get("run_id")
+    segment = content.get("segment")
+    code = content.get("code")
+    steps = content.get("steps")
     # Older versions noted no more than whether it exited cleanly.
     whole = all(noted is None or (type(noted) is int and 0 <= noted < LARGEST) for noted in (code, steps))
     if not isinstance(run_id, str) or type(segment) is not int or not whole:
@@ -166,7 +172,9 @@ class Lease:
     """A rank's part in holding `folder` for a segment of a run."""
 
     def __init__(self, folder: Path, run_id: str, segment: int) -> None:
-        self._folder, self._run_id, self._segment = folder, run_id, segment
+        self._folder = folder
+        self._run_id = run_id
+        self._segment = segment
         self._thread: threading.Thread | None = None
         self._ending = threading.Event()
         self.lost = False

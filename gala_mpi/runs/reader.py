@@ -141,7 +141,8 @@ class StoredTable:
     def __init__(self, file: h5py.File, name: str) -> None:
         if not _holds(file, name):
             raise ValueError(f"it has no table {name}")
-        self._name, self._id = name, h5o.open(file.id, name.encode())
+        self._name = name
+        self._id = h5o.open(file.id, name.encode())
         if not isinstance(self._id, h5d.DatasetID) or len(shape := self._id.shape) != 1:
             raise ValueError(f"{name} is no table")
         self._encoded = self._id.get_type().encode()
@@ -179,7 +180,8 @@ def _row_type(name: str, encoded: bytes) -> np.dtype[np.void]:
         raise ValueError(f"{name} is no table")
     for column in TYPES[name].names or ():
         if column in dtype.names:
-            kind, expected = dtype[column], TYPES[name][column]
+            kind = dtype[column]
+            expected = TYPES[name][column]
             if kind.base.kind not in ("S" if expected.kind == "S" else "iufb") or kind.ndim != expected.ndim:
                 raise ValueError(f"{name} has a column {column} of type {kind}")
         elif column not in LATER_COLUMNS:

@@ -68,7 +68,8 @@ class TableFile(ABC):
             if isinstance(error, OSError):
                 raise
             raise OSError(errno.EIO, first_line(error), str(path)) from error
-        self._path, self._place = path, path.stat()
+        self._path = path
+        self._place = path.stat()
         self._flush_every_s = flush_every_s
         self._flushed_at_s = time.monotonic() - phase * flush_every_s
         self._failing = False
@@ -83,7 +84,8 @@ class TableFile(ABC):
         chunk = max(chunk_bytes // dtype.itemsize, 1)
         dataset = self._file.create_dataset(name, (0,), _in_file(dtype), maxshape=(None,), chunks=(chunk,))
         _make_index(dataset)
-        self._datasets[name], self._rows[name] = dataset, []
+        self._datasets[name] = dataset
+        self._rows[name] = []
         self._chunk_bytes += max(chunk_bytes, dtype.itemsize)
         return dataset
 
@@ -211,7 +213,8 @@ class Recorder(TableFile):
         """
         names = self._columns[table]
         if row.keys() != names.keys():
-            missing, unknown = sorted(names.keys() - row.keys()), sorted(row.keys() - names.keys())
+            missing = sorted(names.keys() - row.keys())
+            unknown = sorted(row.keys() - names.keys())
             raise ValueError(f"a row of {table}: columns without values: {missing}; values without columns: {unknown}")
         self._rows[table].append(tuple([row[name] for name in names]))
 

@@ -185,7 +185,8 @@ def find_checkpoints(
     source = comm.rank % last.size
     if source not in found:
         late = f" of the last {outdated_s / 60:g} minutes" if source in outdated else ""
-        left, source = source, present[comm.rank % len(present)]
+        left = source
+        source = present[comm.rank % len(present)]
         warn(f"rank {left} left no checkpoint{late}: rank {comm.rank} resumes from that of rank {source}")
     leader = max(present, key=lambda rank: (found[rank].segment, found[rank].update)) if synchronous else source
 
@@ -269,7 +270,8 @@ def _examine(
     for rank in ranks:
         try:
             folder = CheckpointFolder(run, rank)
-            paths, best = folder.newest_first(), list(folder.path.glob(BEST))
+            paths = folder.newest_first()
+            best = list(folder.path.glob(BEST))
         except (CheckpointError, OSError) as error:
             raise UsageError(f"--resume: {error}") from error
         newest = next((one for path in paths if (one := usable(path, rank))), None)

@@ -31,8 +31,10 @@ from gala_mpi.stopwatch import LEARN, PARTS, ROLLOUT
 # values of --env-kwargs and of conditions.
 SCHEMA_VERSION = 4
 # A file takes room by chunks, and each table that has a row has one.
-CHUNK_BYTES, SMALL_CHUNK_BYTES = 64 * 1024, 16 * 1024
-TEXT_BYTES, NAME_BYTES = 512, 64
+CHUNK_BYTES = 64 * 1024
+SMALL_CHUNK_BYTES = 16 * 1024
+TEXT_BYTES = 512
+NAME_BYTES = 64
 
 
 @dataclass(frozen=True)

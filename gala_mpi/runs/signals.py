@@ -38,7 +38,8 @@ def compare_signals(own: Signals, run: Path, setting: str) -> list[str]:
     stored = read_signals(run)
     changes = []
     for side in ("observations", "actions"):
-        here, there = getattr(own, side), getattr(stored, side)
+        here = getattr(own, side)
+        there = getattr(stored, side)
         pairs = [(one, other) for one, other in zip(here, there, strict=False) if one != other]
         if not pairs:
             continue

@@ -52,10 +52,12 @@ class TransitionFile(TableFile):
     def __init__(
         self, run: Path, segment: int, rank: int, row: np.dtype[np.void], about: Mapping[str, Any], flush_every_s: float
     ) -> None:
-        self.row, self._about = np.dtype([*row.descr, ("checksum", CHECKSUM)]), about
+        self.row = np.dtype([*row.descr, ("checksum", CHECKSUM)])
+        self._about = about
         self._new = deque[Rows]()
         self.append = self._new.append
-        self.skipped, self._skipped = np.zeros(0, np.int64), 0
+        self.skipped = np.zeros(0, np.int64)
+        self._skipped = 0
         """Counts of steps that gave no transition. Their sum gets a row whenever it has grown."""
         (run / FOLDER).mkdir(parents=True, exist_ok=True)
         super().__init__(run / FOLDER / f"segment-{segment}-rank-{rank:05d}.h5", flush_every_s, 0.0)
@@ -77,7 +79,8 @@ class TransitionFile(TableFile):
             stored["checksum"] = _checksums(stored)
             self._rows[TABLE].extend(stored)
         if (skipped := int(self.skipped.sum())) > self._skipped:
-            self._skipped, self._rows[SKIPPED] = skipped, [(skipped,)]
+            self._skipped = skipped
+            self._rows[SKIPPED] = [(skipped,)]
         return super().flush()
 
 

@@ -27,7 +27,8 @@ OUT = "folder for report.html, or the page's own name, which ends in .html; by d
 def main(arguments: Sequence[str]) -> None:
     """The command line."""
     args = options("report", __doc__, out=OUT).parse_args(arguments)
-    folder, name = args.out or args.runs[0], "report.html"
+    folder = args.out or args.runs[0]
+    name = "report.html"
     if folder.suffix.lower() == ".html" and not folder.is_dir():
         folder, name = folder.parent, folder.name
     runs = read_runs(args)

@@ -50,7 +50,8 @@ def beats(found: Findings) -> Verdict:
         return Verdict("unknown", "There is no current comparison", f"{why}{AGAIN}.")
     judged = {kind: [one for one in valid if one.outcome == kind] for kind in HEADS}
     kind = next(kind for kind in HEADS if judged[kind])
-    (tone, head), hardest = HEADS[kind], max(judged[kind], key=lambda one: one.baseline_return)
+    (tone, head) = HEADS[kind]
+    hardest = max(judged[kind], key=lambda one: one.baseline_return)
     more = (
         f"With {_kind(hardest)} actions it gets {rounded(hardest.policy_return)} against "
         f"{rounded(hardest.baseline_return)} for {hardest.baseline}, a difference of {_difference(hardest)}."

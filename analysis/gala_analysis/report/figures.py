@@ -29,7 +29,8 @@ SMALL = 180
 # In grey neighbouring lines differ by them.
 DASHES = (None, "7 3", "2 4", "7 2 2 2")
 # A curve's points, and the parts of a run whose episodes make its band.
-POINTS, BANDS = 400, 50
+POINTS = 400
+BANDS = 50
 
 
 def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
@@ -105,7 +106,8 @@ def metric(all_found: Sequence[Findings], key: tuple[str, str], unit: float, axi
     for number, found in enumerate(all_found):
         if key in found.metrics:
             data = thinned(found.metrics[key].sort_values("agent_steps", kind="stable"))
-            x, y = places(data["agent_steps"] / unit), numbers(data["value"])
+            x = places(data["agent_steps"] / unit)
+            y = numbers(data["value"])
             series.append({**_of_run(all_found, number, "mean"), "x": x, "y": y})
     if key == ("evaluations", "mean_return"):
         series = _with_baselines(all_found, series)
@@ -140,7 +142,8 @@ def looks(all_found: Sequence[Findings]) -> list[int]:
 
 
 def _of_run(all_found: Sequence[Findings], number: int, measure: str) -> dict[str, Any]:
-    name, look = all_found[number].name if len(all_found) > 1 else measure, looks(all_found)[number]
+    name = all_found[number].name if len(all_found) > 1 else measure
+    look = looks(all_found)[number]
     return {"name": name, "colour": f"c{look % 7}", "dash": DASHES[look % len(DASHES)]}
 
 
@@ -183,7 +186,8 @@ def speed(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure 
     series = []
     for number, found in enumerate(all_found):
         if len(whole := found.whole):
-            x, y = places(whole["begin_s"] / unit_s), numbers(whole["steps_per_s"])
+            x = places(whole["begin_s"] / unit_s)
+            y = numbers(whole["steps_per_s"])
             seams = places(found.seams["time_s"] / unit_s)
             series.append({**_of_run(all_found, number, "all ranks"), "x": x, "y": y, "seams": seams})
     return lines(series, time, "steps/s, all ranks", zero=True)
@@ -196,7 +200,8 @@ def radius(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure
         if len(found.consensus):
             ball = found.consensus.groupby("instant").agg(time_s=("time_s", "mean"), far=("relative_distance", "max"))
             ball = thinned(ball)
-            x, y = places(ball["time_s"] / unit_s), numbers(100 * ball["far"])
+            x = places(ball["time_s"] / unit_s)
+            y = numbers(100 * ball["far"])
             series.append({**_of_run(all_found, number, "furthest rank"), "x": x, "y": y})
     return lines(series, time, "radius (% of the parameters' norm)", zero=True)
 
@@ -206,7 +211,8 @@ def diversity(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Fig
     series = []
     for number, found in enumerate(all_found):
         known = thinned(found.updates.assign(diversity=smooth(found.updates["diversity"])).dropna())
-        x, y = places(known["end_s"] / unit_s), numbers(known["diversity"])
+        x = places(known["end_s"] / unit_s)
+        y = numbers(known["diversity"])
         series.append({**_of_run(all_found, number, "all ranks"), "x": x, "y": y})
     return lines(series, time, "gradient diversity", zero=True, height=SMALL)
 

@@ -41,7 +41,8 @@ INTERVALS = 120
 # At devices, of a long run.
 MOST_LOOKS = 100_000
 # A run touches its lease each second.
-TOUCHED_S, CLOCKS_DIFFER_S = 3.0, 3600.0
+TOUCHED_S = 3.0
+CLOCKS_DIFFER_S = 3600.0
 # By table: the columns that are drawn, as far as the files have them.
 SIGNALS = {
     "updates": (
@@ -183,14 +184,18 @@ def find(run: Run, name: str, group: str = "") -> Findings:
     )
     events, alive = health.events(run)
     edges, heard = staleness.neighbours(run, name)
-    ages, fates = spread(heard["time_s"], heard["message_age_s"]), staleness.fates(run, name)
-    curve, learned = learning_curves.curve(run, WINDOW), signals(run)
+    ages = spread(heard["time_s"], heard["message_age_s"])
+    fates = staleness.fates(run, name)
+    curve = learning_curves.curve(run, WINDOW)
+    learned = signals(run)
     speed = throughput.intervals(run, INTERVALS, name)
     distances = consensus.distances(run)
     try:
-        comparisons, fault = read_comparisons(run.folder, run.run_id), ""
+        comparisons = read_comparisons(run.folder, run.run_id)
+        fault = ""
     except (OSError, ValueError) as error:
-        comparisons, fault = [], f"{COMPARISONS_FILE}: {first_line(error)}."
+        comparisons = []
+        fault = f"{COMPARISONS_FILE}: {first_line(error)}."
     stress_test, stress_fault = _stored_test(StressTest, run)
     condition_test, condition_fault = _stored_test(ConditionTest, run)
     prediction, prediction_fault = _prediction(run)
@@ -276,7 +281,8 @@ def looks(run: Run, columns: Sequence[str]) -> pd.DataFrame:
 def spread(time_s: pd.Series, values: pd.Series) -> pd.DataFrame:
     """The median of values in each interval, and what nine tenths of them lie between."""
     known = np.isfinite(values)
-    time_s, values = time_s[known], values[known].astype(float)
+    time_s = time_s[known]
+    values = values[known].astype(float)
     if values.empty:
         return pd.DataFrame(columns=["time_s", "low", "middle", "high"], dtype=float)
     edges = np.linspace(time_s.min(), time_s.max(), INTERVALS + 1)

@@ -36,18 +36,22 @@ def learned(found: Findings) -> Verdict:
 
 def _by_returns(found: Findings) -> Verdict:
     """Whether the return improved, and whether its mean reached the environment's reward threshold."""
-    verdict, curve, threshold = _improved(found), found.curve, found.threshold
+    verdict = _improved(found)
+    curve = found.curve
+    threshold = found.threshold
     if verdict.head == TOO_EARLY:
         verdict = _by_fewer_episodes(found, verdict)
     if verdict.head == TOO_EARLY:
         verdict = _by_rewards(found, verdict)
     if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
-        last, kind = rounded(scores["value"].iat[-1]), found.evaluated_actions.split()[-1]
+        last = rounded(scores["value"].iat[-1])
+        kind = found.evaluated_actions.split()[-1]
         verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {last}, with {kind} actions.")
     if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
-    end, above = full["mean_return"].iloc[-1], full[full["mean_return"] >= threshold]
+    end = full["mean_return"].iloc[-1]
+    above = full[full["mean_return"] >= threshold]
     if above.empty:
         best = full.loc[full["mean_return"].idxmax()]
         episodes = count_of(best["episodes_in_window"], "episode")
@@ -68,7 +72,8 @@ def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
     if not 2 * ENOUGH_EPISODES <= len(found.curve) < 2 * WINDOW:
         return early
     curve = learning_curves.curve(found.run, ENOUGH_EPISODES)
-    verdict, last = _improved(replace(found, curve=curve)), curve["episodes_in_window"].iat[-1]
+    verdict = _improved(replace(found, curve=curve))
+    last = curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
     episodes = count_of(last, "episode")
@@ -100,10 +105,12 @@ def _improved(found: Findings) -> Verdict:
         return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} for a trend.")
     if (full := curve[curve["decisive"]]).empty:
         return Verdict("unknown", TOO_EARLY, "Some simulators have finished too few episodes for a fair mean.")
-    closing, fair = full.iloc[-1], curve[~curve["provisional"]]
+    closing = full.iloc[-1]
+    fair = curve[~curve["provisional"]]
     fewest = min(np.clip(len(returns) // 20, 10, WINDOW), closing["episodes_in_window"])
     opening = fair[fair["episodes_in_window"] >= fewest].iloc[0]
-    begin, end = opening["mean_return"], closing["mean_return"]
+    begin = opening["mean_return"]
+    end = closing["mean_return"]
     # Of a long run the curve has but some of the episodes; but the means are of all.
     first = returns[: max(curve.index.get_loc(opening.name) + 1, int(fewest))]
     last = returns[-min(WINDOW, len(returns) // 2) :]

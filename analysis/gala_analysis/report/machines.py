@@ -19,7 +19,8 @@ from gala_mpi.runs.reader import DamagedError, read_file
 ELSEWHERE = {"schema", "run_id", "rank", "size", "env_id", "config", "t0", "segment", "started", "resumed"}
 ELSEWHERE |= {"delivery", "mixing", "reward_threshold"}
 # Of attributes that differ from rank to rank, so many values are shown.
-VALUES, LONGEST = 64, 500
+VALUES = 64
+LONGEST = 500
 
 
 def attributes(run: Run) -> dict[int, dict[str, str]]:

@@ -191,7 +191,8 @@ def edges(found: Findings) -> Figure | None:
     table = found.edges
     if table.empty:
         return None
-    rows, age_ms = found.ranks, 1e3 * table["age_median_s"]
+    rows = found.ranks
+    age_ms = 1e3 * table["age_median_s"]
     return {
         "kind": "edges",
         "square": True,

@@ -64,7 +64,8 @@ def figure(test: StressTest) -> Figure:
         {"name": name, "x": numbers(returns), "colour": f"c{number % COLOURS}"}
         for number, (name, returns) in enumerate(zip(test.players, by_player, strict=True))
     ]
-    least, most = min(map(min, by_player)), max(map(max, by_player))
+    least = min(map(min, by_player))
+    most = max(map(max, by_player))
     margin = 0.03 * (most - least) or 1.0
     return {
         "kind": "dots",

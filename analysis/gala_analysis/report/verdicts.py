@@ -29,7 +29,8 @@ SHORTEST_S = 10.0
 # Of a rank, for a speed to be held and then lost.
 FEWEST_RECORDS = 3
 # A speed is the usual one once it was held for so many intervals, or for so long in a run of hours.
-HELD, HELD_S = 10, 600
+HELD = 10
+HELD_S = 600
 # Of the way that ranks went, so much may be their own. Ranks that learn alone have half of it and more.
 APART = 0.25
 # In units of the median rank's distance to the mean.
@@ -61,7 +62,8 @@ def dropped(found: Findings) -> Verdict:
     """When the speed of all ranks together fell, and what changed then."""
     if found.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
-    whole, mean = _before_the_ends(found), speed(found.speed)
+    whole = _before_the_ends(found)
+    mean = speed(found.speed)
     overall = f"All ranks together made {legible(mean)} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
     apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
@@ -81,10 +83,13 @@ def dropped(found: Findings) -> Verdict:
     if not spells:
         return Verdict("good", "Throughput was steady", overall)
     worst = max(spells, key=lambda rows: float((held - smooth)[rows].sum()))
-    begin, end = worst[0], worst[-1]
-    begin_s, lasting = float(whole["begin_s"][begin]), end >= len(smooth) - 2
+    begin = worst[0]
+    end = worst[-1]
+    begin_s = float(whole["begin_s"][begin])
+    lasting = end >= len(smooth) - 2
     level = float(smooth[worst].median())
-    since, until = clock_time(begin_s), clock_time(whole["begin_s"][end])
+    since = clock_time(begin_s)
+    until = clock_time(whole["begin_s"][end])
     when = f"at {since}" if lasting or since == until else f"from {since} to {until}"
     begins = [clock_time(whole["begin_s"][rows[0]]) for rows in spells if rows is not worst]
     others = (
@@ -99,7 +104,8 @@ def dropped(found: Findings) -> Verdict:
 
 def _before_the_ends(found: Findings) -> pd.DataFrame:
     """`Findings.whole` without the end of each segment, in which healthy ranks finish one after another."""
-    whole, events = found.whole, found.events
+    whole = found.whole
+    events = found.events
     begins_s = [one.begin_s for one in found.run.segments]
     for segment, begin_s, end_s in zip(found.run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
         faults = events[events["kind"].isin(["silent", "diverged"]) & events["begin_s"].between(begin_s, end_s)]
@@ -142,7 +148,8 @@ def one_policy(found: Findings) -> Verdict:
     if data.groupby("rank")["update"].max().median() < 3:
         return Verdict("unknown", TOO_EARLY, "Most ranks have finished fewer than three updates.")
     end = late(data)
-    radius, share = end["relative_distance"].max(), _own_share(end)
+    radius = end["relative_distance"].max()
+    share = _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."
     if found.begins_late:
         return Verdict("unknown", BEGINS_LATE, numbers)

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 # Of many ranks or instants, so many are named.
 NAMED = 5
-TOO_EARLY, BEGINS_LATE = "Too early to tell", "The files of the first start are missing"
+TOO_EARLY = "Too early to tell"
+BEGINS_LATE = "The files of the first start are missing"
 
 
 @dataclass(frozen=True)

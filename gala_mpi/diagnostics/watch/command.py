@@ -27,7 +27,8 @@ refresh and per event, until the run ends. Watching does not affect the run.
 
 Except with --once, it waits for the run to begin: in an empty folder up to a week, and in a missing one while Slurm,
 PBS or LSF has a queued job of yours, and two minutes more."""
-ON_A_TERMINAL_S, ELSEWHERE_S = 2.0, 30.0
+ON_A_TERMINAL_S = 2.0
+ELSEWHERE_S = 30.0
 # Of the time between refreshes, for reading: hundreds of ranks take their turns.
 SHARE = 0.1
 # Until it is known whether a run goes on.

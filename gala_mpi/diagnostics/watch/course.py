@@ -46,7 +46,8 @@ def means(points: Numbers, count: int) -> list[float]:
         return []
     times, values = points.T
     part = _parts(times, count)
-    sums, counts = np.bincount(part, values, count), np.bincount(part, minlength=count)
+    sums = np.bincount(part, values, count)
+    counts = np.bincount(part, minlength=count)
     # The first part has the first point.
     last = np.maximum.accumulate(np.where(counts > 0, np.arange(count), 0))
     found: list[float] = (sums[last] / counts[last]).tolist()

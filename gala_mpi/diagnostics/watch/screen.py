@@ -36,7 +36,12 @@ from gala_mpi.diagnostics.watch.view import (
 )
 from gala_mpi.units import steps_of_budget
 
-GREEN, YELLOW, RED, BLUE, CYAN, VIOLET = "#5fc98a", "#e5c454", "#ee6a73", "#74a9f2", "#55c2d6", "#c792ea"
+GREEN = "#5fc98a"
+YELLOW = "#e5c454"
+RED = "#ee6a73"
+BLUE = "#74a9f2"
+CYAN = "#55c2d6"
+VIOLET = "#c792ea"
 COLOURS = {
     RUNNING: GREEN,
     SILENT: YELLOW,
@@ -95,7 +100,8 @@ class Head(Widget):
 
     def render(self) -> Text:
         """Three lines."""
-        view, width = self.view, self.size.width
+        view = self.view
+        width = self.size.width
         if view is None:
             return Text("reading the run ...", "dim")
         state = f"no answer from the file system for {self.silent_s:.0f} s" if self.silent_s else view.state
@@ -131,24 +137,31 @@ class Curve(Widget):
 
     def __init__(self, title: str, colour: str, digits: int, from_zero: bool) -> None:
         super().__init__()
-        self.border_title, self._colour, self._digits, self._from_zero = title, colour, digits, from_zero
+        self.border_title = title
+        self._colour = colour
+        self._digits = digits
+        self._from_zero = from_zero
         self._points: Numbers | None = None
 
     def show(self, points: Numbers, now: str) -> None:
         """Draw these points; `now` is the number of now, in words."""
-        self._points, self.border_subtitle = points, now
+        self._points = points
+        self.border_subtitle = now
         self.refresh()
 
     def render(self) -> Text:
         """The area, with its least and greatest value on the left."""
         if self._points is None or not len(self._points) or self.size.height < 1:
             return Text("nothing yet", "dim")
-        margin, needed, height = 0, 1, self.size.height
+        margin = 0
+        needed = 1
+        height = self.size.height
         # The labels narrow the area, which changes its means, and so the labels.
         while margin < needed:
             margin = needed
             found = means(self._points, max(self.size.width - margin, 1))
-            high, low = max(found), 0.0 if self._from_zero else min(found)
+            high = max(found)
+            low = 0.0 if self._from_zero else min(found)
             labels = [number(value, self._digits) for value in (high, low)]
             needed = max(map(len, labels)) + 1
         text = Text(no_wrap=True)
@@ -203,7 +216,8 @@ class Ranks(DataTable[Text]):
     def __init__(self) -> None:
         super().__init__(cursor_type="none", zebra_stripes=False)
         self._ranks: tuple[RankView, ...] = ()
-        self.by, self.falling = 0, False
+        self.by = 0
+        self.falling = False
 
     def on_mount(self) -> None:
         """Make the columns."""
@@ -241,7 +255,8 @@ class Ranks(DataTable[Text]):
 
     def sort_by(self, column: int, falling: bool) -> None:
         """Sort by another column, or reverse the order."""
-        self.by, self.falling = column, falling
+        self.by = column
+        self.falling = falling
         self._head()
         self.show(self._ranks)
 
@@ -301,10 +316,15 @@ class WatchApp(App[None]):
         self.title = title
         self.HORIZONTAL_BREAKPOINTS = [(0, "-narrow"), (116, "-wide")]
         self.VERTICAL_BREAKPOINTS = [(0, "-low"), (20, "-middle"), (30, "-high")]
-        self._look, self._every_s, self._answered_s = look, every_s, time.monotonic()
-        self._head, self._ranks, self._events = Head(), Ranks(), EventList()
+        self._look = look
+        self._every_s = every_s
+        self._answered_s = time.monotonic()
+        self._head = Head()
+        self._ranks = Ranks()
+        self._events = EventList()
         self._metrics = Static(id="metrics")
-        self._ranks.border_title, self._events.border_title = "ranks", "events"
+        self._ranks.border_title = "ranks"
+        self._events.border_title = "events"
         self._returns = Curve("mean return", CYAN, 1, from_zero=False)
         self._speeds = Curve("steps/s", BLUE, 0, from_zero=True)
         self._ending = threading.Event()
@@ -341,8 +361,10 @@ class WatchApp(App[None]):
 
     def on_seen(self, message: Seen) -> None:
         """Show what a look has given."""
-        view, self._answered_s = message.view, time.monotonic()
-        self._head.view, self._head.silent_s = view, 0.0
+        view = message.view
+        self._answered_s = time.monotonic()
+        self._head.view = view
+        self._head.silent_s = 0.0
         self._head.refresh()
         returns_text = (
             f"{number(view.mean_return, 2)} over {view.episodes_text}"

@@ -17,9 +17,11 @@ from gala_mpi.runs.datasets.minari_layout import escaped_keys, flat, with_keys_o
 from gala_mpi.runs.datasets.origin import Origin
 from gala_mpi.runs.datasets.spaces import Spaces, fill_column, read_changes
 
-DATA, METADATA = "data", "metadata.json"
+DATA = "data"
+METADATA = "metadata.json"
 # Keys of the metadata, for what the files of a converted run say about themselves.
-ENVIRONMENTS, FLATTENED = "gala_mpi_environments", "gala_mpi_flattened"
+ENVIRONMENTS = "gala_mpi_environments"
+FLATTENED = "gala_mpi_flattened"
 MAX_ACTION_CHANGE = "gala_mpi_max_action_change"
 # A key of an episode's metadata: it may have begun before its first step, as when a run was resumed within it.
 CONTINUED = "gala_mpi_continued"

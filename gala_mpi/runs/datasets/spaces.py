@@ -93,7 +93,8 @@ class Spaces:
     def _differences(self, other: Spaces, bounds: bool) -> Iterator[str]:
         own, theirs = ({**one.observations.boxes, "action": one.actions.space} for one in (self, other))
         for name in theirs | own:
-            here, there = own.get(name, "absent"), theirs.get(name, "absent")
+            here = own.get(name, "absent")
+            there = theirs.get(name, "absent")
             if isinstance(here, Box) and isinstance(there, Box) and here.shape == there.shape:
                 ends = [np.array([box.low, box.high], float).clip(-UNBOUNDED, UNBOUNDED) for box in (here, there)]
                 same = not bounds or np.allclose(ends[0], ends[1], atol=0)
