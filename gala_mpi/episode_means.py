@@ -2,7 +2,7 @@
 
 Each simulator has the mean of its last whole episodes, and all simulators count equally. Pooling the episodes instead
 would favour short ones, of which more have ended at any time. Until every simulator has finished an episode that bias
-remains, and the mean is *provisional*. All is local.
+remains, and the mean is *provisional*.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SUCCESS = "is_success"
 
 
 class Mean(NamedTuple):
-    """A mean over so many `simulators`, of whose last episodes so many gave a value. NaN over none."""
+    """A mean over some `simulators`, and the number of their last `episodes` that gave a value. It is NaN over none."""
 
     value: float = math.nan
     simulators: int = 0
@@ -28,7 +28,7 @@ class Mean(NamedTuple):
 
 
 def pooled(means: Iterable[Mean]) -> Mean:
-    """The mean over the simulators of all `means`."""
+    """Combine means into the mean over all their simulators."""
     total = 0.0
     count = 0
     given = 0
@@ -41,24 +41,31 @@ def pooled(means: Iterable[Mean]) -> Mean:
 
 
 def info_mean(key: str, episodes: Collection[Mapping[str, float]]) -> Mean:
-    """The mean of an info key over the episodes that gave it. An episode without `is_success` counts as a failure."""
+    """Average an info key over the episodes that gave it. An episode without `is_success` counts as a failure."""
     given = [values[key] for values in episodes if key in values]
     count = len(episodes) if key == SUCCESS else len(given)
     return Mean(sum(given) / count, 1, len(given)) if count else Mean()
 
 
 def info_means(episodes: Collection[Mapping[str, float]]) -> dict[str, Mean]:
-    """The `info_mean` of each key that some episode gave, sorted by key."""
+    """Compute the `info_mean` of each key that some episode gave, sorted by key."""
     return {key: info_mean(key, episodes) for key in sorted({key for values in episodes for key in values})}
 
 
 def coverage(given: int, episodes: int) -> str:
-    """What follows a mean in a text, if some episodes gave no value, or ended before a resume."""
+    """Return the remark that follows a mean if some episodes gave no value, or ended before a resume."""
     return f" (known for {given:,} of {episodes:,} episodes)" if given < episodes else ""
 
 
 class RecentEpisodes:
-    """The last episodes of a rank's `simulators`, where so many `ranks` share the `window`. `keys`: the info keys."""
+    """The last episodes of a rank.
+
+    Args:
+        simulators: The number of the rank's simulators.
+        ranks: The number of ranks that share the window.
+        keys: The info keys to average.
+        window: The number of episodes that the mean of all ranks covers.
+    """
 
     def __init__(self, simulators: int, ranks: int = 1, keys: Sequence[str] = (), window: int = WINDOW) -> None:
         self.length = math.ceil(window / (simulators * ranks))
@@ -86,13 +93,14 @@ class RecentEpisodes:
             self._short.discard(simulator)
 
     def note_overdue(self, overdue: bool) -> None:
-        """Be told whether an episode under way far outlasts all that have ended: the mean then lacks long ones."""
+        """Note whether an episode under way far outlasts all that have ended: the mean then lacks long ones."""
         self._overdue = overdue and not self._settled
 
     def settle(self) -> bool:
-        """Whether the mean is decisive; from then on no episode is overdue.
+        """Return whether the mean is decisive; from then on no episode is overdue.
 
-        For the end of an update. Looks within one go by the clock, and the same run would decide by its speed.
+        Call it at the end of an update. Checks within an update go by the clock, so the same run would decide by its
+        speed.
         """
         self._settled |= self.decisive
         return self._settled
@@ -104,11 +112,11 @@ class RecentEpisodes:
             self._infos[simulator % len(self._infos)] += infos
 
     def state(self) -> list[list[float]]:
-        """Simulator and return of each episode that is kept."""
-        return [[simulator, value] for simulator, kept in enumerate(self._returns) for value in kept]
+        """List the simulator and the return of each episode that is kept."""
+        return [[simulator, value] for simulator, returns in enumerate(self._returns) for value in returns]
 
     def restore(self, state: Iterable[Sequence[float]], *, reset: bool) -> None:
-        """Take in what `state` gave. `reset`: whether the simulators have been reset since."""
+        """Take in what `state` returned. `reset` says whether the simulators have been reset since."""
         for simulator, value in state:
             self.add(int(simulator), value)
         if reset:
@@ -126,7 +134,7 @@ class RecentEpisodes:
         return not (self.provisional or self._short)
 
     def means(self) -> list[Mean]:
-        """That of the returns, then that of each key."""
+        """Return the mean of the returns, and then that of each info key."""
         if self._changed:
             for simulator in self._changed:
                 returns = self._returns[simulator]

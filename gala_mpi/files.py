@@ -1,4 +1,4 @@
-"""Files of a run: read without trusting them, written whole or not at all. Local."""
+"""Reads files without trusting them, and writes them whole or not at all."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 @contextlib.contextmanager
 def regular_file(path: Path, largest_bytes: int) -> Iterator[BinaryIO]:
-    """A regular file to read from. Raises OSError, and ValueError if it is none, or larger than that."""
+    """Open a regular file for reading. Raises OSError, and ValueError if it is none or above `largest_bytes`."""
     # A pipe would wait for its writer, and a link may lead anywhere.
     handle = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb") as file:
@@ -33,7 +33,7 @@ def regular_file(path: Path, largest_bytes: int) -> Iterator[BinaryIO]:
 
 
 def read_file(path: Path, largest_bytes: int) -> bytes:
-    """The content of such a file."""
+    """Read a regular file. Raises OSError, and ValueError if it is none or above `largest_bytes`."""
     with regular_file(path, largest_bytes) as file:
         # Room is made for all that is asked for.
         return file.read(os.fstat(file.fileno()).st_size)
@@ -48,7 +48,7 @@ def write_file(path: Path, data: bytes, *, private: bool = False) -> None:
 
 
 def write_new_file(path: Path, data: bytes, *, private: bool = False) -> None:
-    """The same, of a file that must not be there yet, else FileExistsError."""
+    """Write a file as `write_file` does, but raise FileExistsError if it exists."""
     _write(path, data, lambda scratch: give_new_name(scratch, path), private)
 
 
@@ -68,7 +68,7 @@ def give_new_name(scratch: Path, path: Path) -> None:
 
 
 def _write(path: Path, data: bytes, name: Callable[[Path], object], private: bool) -> None:
-    # A name of its own: what a killed writer left, or another that writes the same just now, is nobody's obstacle.
+    # A name of its own: what a killed writer left, or another that writes the same just now, is in nobody's way.
     scratch = path.with_name(f"{path.name}.{uuid.uuid4().hex[:12]}.tmp")
     try:
         with open(scratch, "xb", opener=partial(os.open, mode=0o600 if private else 0o666)) as file:
@@ -96,11 +96,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def set_aside(handle: int, nbytes: int, reserved: int) -> int:
-    """Have the file system keep room for so many bytes more behind an open file, whose size stays as it is.
+    """Have the file system reserve `nbytes` behind an open file, whose size stays as it is.
 
-    Returns the offset up to which room is kept, which the next call takes as `reserved`; the first takes 0.
-    Raises OSError if it has not so much free, beside what it keeps already, or if a quota is reached. Where the file
-    system cannot keep room, a quota is not seen.
+    Returns the offset up to which space is reserved, which the next call takes as `reserved`; the first takes 0. Raises
+    OSError if the file system lacks the space, or if a quota is reached. Where it cannot reserve, a quota is not seen.
     """
     stat = os.fstatvfs(handle)
     # Not only behind the file: it may have holes, which are written later.
@@ -130,12 +129,12 @@ def give_back(handle: int) -> None:
 
 
 def _fallocate(handle: int, begin: int, nbytes: int) -> None:
-    """Linux' fallocate, in the mode that leaves the size as it is; Python has the other one."""
+    """Call Linux's fallocate in the mode that leaves the size as it is; Python offers only the other mode."""
     if _LIBC.fallocate(handle, FALLOC_FL_KEEP_SIZE, ctypes.c_longlong(begin), ctypes.c_longlong(nbytes)) < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
 
 
 def first_line(error: BaseException) -> str:
-    """What an error says, in a line."""
+    """Return the first line of an error's message, or the name of its type."""
     return (str(error).strip() or type(error).__name__).split("\n", 1)[0][:200]

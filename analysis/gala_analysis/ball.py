@@ -26,12 +26,12 @@ import pandas as pd
 from scipy import sparse
 
 from gala_analysis.runs import Run
-from gala_mpi.runs.reader import read_file
+from gala_mpi.runs.reader import read_metrics_file
 from gala_mpi.runs.segments import Segment
 from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 
 COLUMNS = ["bound", "expected"]
-# Of a long run so many records of each rank are read. Where records are only samples, norms are means of so many.
+# Of a long run this many records of each rank are read. Where records are only samples, norms are means of this many.
 RECORDS = 2000
 TOGETHER = 10
 # Shares that differ by less are the same. A graph that needs more rounds for it has a bound only in a shorter run.
@@ -40,19 +40,19 @@ MOST_ROUNDS = 5000
 
 
 def interleaved(segment: Segment) -> bool:
-    """Whether ranks mixed several times within an update. Staleness and message numbers then count mixes."""
+    """Return whether ranks mixed several times within an update. Staleness and message numbers then count mixes."""
     learner = segment.config.get("learner")
     known = isinstance(learner, dict) and str(learner.get("algorithm")) in ALGORITHMS
     return known and spec_for(learner["algorithm"]).interleaves(learner)
 
 
 def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:
-    """The columns `bound` and `expected`, by the instants of `data`, which has `time_s` and `ranks` of each.
+    """Compute the columns `bound` and `expected` for the instants of `data`, which has `time_s` and `ranks` of each.
 
-    NaN where they are not known: without gossip, before each rank has a record, after a rank was lost, and at first
-    after a run was resumed. Also if mixes are `interleaved`: the steps between them are not recorded.
+    They are NaN where they are not known: without gossip, before each rank has a record, after a rank was lost, and at
+    first after a resume. They also are if mixes are `interleaved`, since the steps between those are not recorded.
     """
-    found = pd.DataFrame(np.nan, data.index, COLUMNS)
+    table = pd.DataFrame(np.nan, data.index, COLUMNS)
     columns = ["time_s", "update", "update_norm", "messages_mixed", "message_age_s"]
     records = run.table("updates", columns, most=RECORDS) if len(data) else pd.DataFrame(columns=["segment"])
     begins_s = [segment.begin_s for segment in run.segments]
@@ -63,14 +63,14 @@ def radii(run: Run, data: pd.DataFrame) -> pd.DataFrame:
         rows = records[records["segment"] == segment.number]
         if inside.any() and (rounds := mixing(segment)) and rows["rank"].nunique() == segment.size:
             time_s = data.loc[inside, "time_s"].to_numpy(float)
-            found.loc[inside] = _of_segment(rows, rounds, time_s, begin_s, segment.resumed is None)
-    return found
+            table.loc[inside] = _of_segment(rows, rounds, time_s, begin_s, segment.resumed is None)
+    return table
 
 
 def _of_segment(
     rows: pd.DataFrame, rounds: list[sparse.csr_array], time_s: np.ndarray, begin_s: float, alike: bool
 ) -> np.ndarray:
-    """Both radii at each instant, (instants, 2); `alike` if all ranks have begun with the same parameters."""
+    """Compute both radii at each instant, (instants, 2). `alike` says that all ranks began with the same parameters."""
     by_rank = rows.groupby("rank")
     # Until the first one ends.
     whole = rows[rows["time_s"] <= by_rank["time_s"].max().min()].groupby("rank")
@@ -101,30 +101,31 @@ def _of_segment(
     # What was done in each round before an instant.
     ago_s = time_s[:, None] - round_s * np.arange(len(shares) + 1)
     of_round = [-np.diff(np.interp(ago_s, edges_s, sums)) for sums in (most, usual)]
-    found = np.column_stack([of_round[0] @ shares[:, 0], np.sqrt(of_round[1] @ shares[:, 1])])
+    both = np.column_stack([of_round[0] @ shares[:, 0], np.sqrt(of_round[1] @ shares[:, 1])])
     # The first updates may be many times as large as the first one that is recorded.
     recorded = rows[rows["update"] > 1] if sampled else rows
     known = time_s >= recorded.groupby("rank")["time_s"].min().max() if alike else ago_s[:, -1] > begin_s
-    return np.where(known[:, None], found, np.nan)
+    return np.where(known[:, None], both, np.nan)
 
 
 def differing(rounds: list[sparse.csr_array], late: int, oldest: float) -> np.ndarray | None:
-    """By how much the shares of an update that is k rounds old differ between a rank and the mean, (k, 2).
+    """Compute how much the shares of an update that is k rounds old differ between a rank and the mean, (k, 2).
 
-    The sum over the ranks that made it, and the sum of squares, of the rank where they are greatest. `late` is the age
-    of messages in rounds, and `oldest` that of the first update. None if ranks mix too slowly for so long a run.
+    The columns are the sum over the ranks that made it, and the sum of squares, of the rank where they are greatest.
+    `late` is the age of messages in rounds, and `oldest` that of the first update. Returns None if ranks mix too slowly
+    for so long a run.
     """
     size = rounds[0].shape[0]
     own = [1 - one.sum(axis=1) for one in rounds]
     # From the last round back: by rank, the weights of all ranks' parameters in its distance to the mean.
     weights = np.eye(size) - 1 / size
     under_way = [np.zeros((size, size))] * late
-    found = []
+    differences = []
     for age in range(MOST_ROUNDS):
         sums = np.abs(weights).sum(axis=1)
-        found.append((sums.max(), np.square(weights).sum(axis=1).max()))
+        differences.append((sums.max(), np.square(weights).sum(axis=1).max()))
         if age >= oldest or sums.max() + sum(np.abs(one).sum(axis=1).max() for one in under_way) < ALIKE:
-            return np.array(found)
+            return np.array(differences)
         turn = -age % len(rounds)
         under_way.append(weights @ rounds[turn])
         weights = weights * own[turn] + under_way.pop(0)
@@ -132,8 +133,8 @@ def differing(rounds: list[sparse.csr_array], late: int, oldest: float) -> np.nd
 
 
 def mixing(segment: Segment) -> list[sparse.csr_array]:
-    """The weights of messages in each round of the topology, (receiver, sender); empty if files do not tell."""
-    of_rank = {rank: read_file(path, _weights) for rank, path in segment.files.items()}
+    """Read the weights of messages in each round of the topology, (receiver, sender); empty if the files lack them."""
+    of_rank = {rank: read_metrics_file(path, _weights) for rank, path in segment.files.items()}
     if len(of_rank) < segment.size or not all(of_rank.values()):
         return []
     rounds = []
@@ -145,6 +146,6 @@ def mixing(segment: Segment) -> list[sparse.csr_array]:
 
 
 def _weights(file: h5py.File) -> list[dict[int, float]]:
-    """By round, the weight of each sender's message; empty without gossip, and in files of before."""
-    told = json.loads(file.attrs.get("mixing", "{}"))
-    return [{int(sender): float(weight) for sender, weight in one.items()} for one in told.values()]
+    """Read the weight of each sender's message by round; empty without gossip, and in files of early releases."""
+    rounds = json.loads(file.attrs.get("mixing", "{}"))
+    return [{int(sender): float(weight) for sender, weight in one.items()} for one in rounds.values()]

@@ -20,7 +20,7 @@ from gala_mpi.runs.reader import RunError
 
 
 def parser_of(command: str, about: str | None) -> argparse.ArgumentParser:
-    """The parser of a command, whose help is its module's docstring."""
+    """Make the parser of a command, whose help is its module's docstring."""
     return argparse.ArgumentParser(
         f"gala-mpi-analysis {command}", description=about, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -33,7 +33,14 @@ OUT = (
 
 
 def options(command: str, about: str | None, groups: bool = False, out: str = OUT) -> argparse.ArgumentParser:
-    """The same for a command on runs, with --by and --out; `groups` if it can do nothing without groups."""
+    """Make the parser of a command on runs, with --by and --out.
+
+    Args:
+        command: The command's name.
+        about: Its help.
+        groups: Whether it can do nothing without groups.
+        out: The help of --out.
+    """
     parser = parser_of(command, about)
     parser.add_argument("runs", nargs="+", type=given_path, metavar="RUN", help="folder of a run")
     by = "group runs by this setting, such as exchange or learning-rate"
@@ -43,7 +50,7 @@ def options(command: str, about: str | None, groups: bool = False, out: str = OU
 
 
 def given_path(text: str) -> Path:
-    """A path from the command line, with the user's home for `~`, which a shell leaves as it is in --out=~/figures."""
+    """Parse a path, with the user's home for `~`, which a shell leaves as it is in --out=~/figures."""
     if not text:
         raise argparse.ArgumentTypeError("invalid value ''; expected the path of a folder")
     try:
@@ -53,7 +60,7 @@ def given_path(text: str) -> Path:
 
 
 def count(text: str) -> int:
-    """A number from the command line of which there is at least one."""
+    """Parse a whole number of at least 1."""
     try:
         number = float(text.lower().replace("k", "e3").replace("m", "e6"))
     except ValueError:
@@ -76,13 +83,13 @@ class Given:
         return f"{self.name} ({self.by} {self.group})" if self.by else self.name
 
     def mark(self, table: pd.DataFrame) -> pd.DataFrame:
-        """The table with the columns `run` and `group` before its own."""
+        """Put the columns `run` and `group` before the table's own."""
         others = [column for column in table if column not in ("run", "group")]
         return table.assign(run=self.name, group=self.group)[["run", "group", *others]]
 
 
 def read_runs(args: argparse.Namespace) -> list[Given]:
-    """The runs of the command line; those of a group follow each other."""
+    """Read the runs of the command line. Runs of one group follow each other."""
     runs = [read_run(folder) for folder in args.runs]
     by = args.by or ""
     groups = [run.setting(by) if by else "" for run in runs]
@@ -91,7 +98,7 @@ def read_runs(args: argparse.Namespace) -> list[Given]:
 
 
 def looks(runs: Collection[Given]) -> list[dict[str, Any]]:
-    """The colour and the line of each run; those of a group have the same."""
+    """Choose the colour and the line of each run. Runs of one group get the same."""
     keys = [given.group if given.by else given.name for given in runs]
     places = list(dict.fromkeys(keys))
     return [look(places.index(key)) for key in keys]
@@ -107,19 +114,23 @@ def write(path: Path, tables: Iterable[pd.DataFrame]) -> None:
 
 
 def outputs(args: argparse.Namespace, name: str, *more: str) -> list[Path]:
-    """The paths of the drawing, of its table, and of `more` tables, whose names go on with those words.
+    """Return the paths of the drawing, of its table, and of `more` tables, whose names end in those words.
 
     Raises RunError if one of them cannot be written.
     """
     out = args.out or args.runs[0]
     ending = ".png"
     if out.suffix[1:].lower() in Figure().canvas.get_supported_filetypes() and not out.is_dir():
-        out, name, ending = out.parent, out.stem, out.suffix
+        name = out.stem
+        ending = out.suffix
+        out = out.parent
     return [output(out, f"{name}{rest}") for rest in (ending, ".csv", *(f"-{word}.csv" for word in more))]
 
 
 def output(folder: Path, name: str) -> Path:
-    """The path of a result. Raises RunError if something else has its name: a link may lead out of the folder."""
+    """Return the path of a result. Raises RunError if something else has its name: a link may lead out of the
+    folder.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     if not os.access(folder, os.W_OK):
         raise RunError(f"{folder}: cannot be written; choose another folder with --out")
@@ -130,7 +141,7 @@ def output(folder: Path, name: str) -> Path:
 
 
 def names(runs: Sequence[Run]) -> list[str]:
-    """A name for each run: its folder's, with as many of those above as tell them all apart.
+    """Name each run by its folder, with as many of the folders above as make the names distinct.
 
     Raises RunError if a run is given twice.
     """

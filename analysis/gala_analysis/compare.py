@@ -45,7 +45,9 @@ Scores = list[np.ndarray]
 
 
 def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
-    """One row a run; columns as in the module's docstring. Raises RunError if a run has no episode by then."""
+    """Make a row for each run, with the columns of the module's docstring. Raises RunError for one without an
+    episode.
+    """
     along = "agent_steps" if x == "steps" else "time_s"
     curves = [curve(given.run, window, given.name) for given in runs]
     tasks = tasks_of(runs)
@@ -60,7 +62,7 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
 
 
 def scored(table: pd.DataFrame) -> pd.DataFrame:
-    """Runs with a `task` and an `episode_return`, and now a `score`: that return, scaled if there are several tasks."""
+    """Add a `score` to runs with a `task` and an `episode_return`: that return, scaled if there are several tasks."""
     returns = table.groupby("task")["episode_return"]
     table = table.assign(score=table["episode_return"])
     if table["task"].nunique() > 1:
@@ -70,23 +72,23 @@ def scored(table: pd.DataFrame) -> pd.DataFrame:
     return table
 
 
-def unit_of(table: pd.DataFrame) -> str:
-    """What the scores of these runs are called."""
+def score_unit(table: pd.DataFrame) -> str:
+    """Return what the scores of these runs are called."""
     return "return" if table["task"].nunique() == 1 else "scaled return"
 
 
 def middle(*tasks: np.ndarray, axis: int = -1) -> np.ndarray:
-    """The interquartile mean of the scores of all tasks together."""
+    """Compute the interquartile mean of the scores of all tasks together."""
     return stats.trim_mean(np.concatenate(tasks, axis), 0.25, axis=axis)
 
 
 def above(score: float) -> Callable[..., np.ndarray]:
-    """The share of scores above one."""
+    """Compute the share of scores above `score`."""
     return lambda *tasks, axis=-1: (np.concatenate(tasks, axis) > score).mean(axis)
 
 
 def better(*tasks: np.ndarray, axis: int = -1) -> np.ndarray:
-    """The probability that a run of one group beats one of another on the same task; a tie is half a win.
+    """Compute the probability that a run of one group beats one of another on the same task. A tie is half a win.
 
     `tasks` are those of the one, then those of the other; `axis` is the last.
     """
@@ -99,18 +101,18 @@ def better(*tasks: np.ndarray, axis: int = -1) -> np.ndarray:
 
 
 def estimate(measure: Callable[..., np.ndarray], tasks: Sequence[np.ndarray]) -> tuple[float, float, float]:
-    """A measure of the scores, and the bounds of its interval; NaN where a task has a single run."""
+    """Compute a measure of the scores and the bounds of its interval, which are NaN where a task has a single run."""
     value = float(measure(*tasks))
     if min(map(len, tasks)) < 2:
         return value, np.nan, np.nan
-    found = stats.bootstrap(
+    bootstrap = stats.bootstrap(
         tasks, measure, n_resamples=RESAMPLES, vectorized=True, method="percentile", rng=np.random.default_rng(SEED)
     )
-    return value, float(found.confidence_interval.low), float(found.confidence_interval.high)
+    return value, float(bootstrap.confidence_interval.low), float(bootstrap.confidence_interval.high)
 
 
 def measures(table: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
-    """The tables of groups, profiles and pairs; columns as in the module's docstring."""
+    """Make the tables of groups, profiles and pairs, with the columns of the module's docstring."""
     of = {
         str(group): {str(task): own["score"].to_numpy() for task, own in rows.groupby("task")}
         for group, rows in table.groupby("group", sort=False)
@@ -132,7 +134,15 @@ def measures(table: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFr
 
 
 def draw_estimates(axes: Axes, labels: Sequence[str], table: pd.DataFrame, column: str, colours: Sequence[str]) -> None:
-    """A line for each row of a table: its value, and the interval."""
+    """Draw a line for each row of a table: its value, and the interval.
+
+    Args:
+        axes: Where to draw.
+        labels: The name of each row.
+        table: The rows, with the bounds of their intervals.
+        column: The column of the values.
+        colours: The colour of each row.
+    """
     places = np.arange(len(table))
     axes.hlines(places, table["low"], table["high"], color=colours, linewidth=6, alpha=0.4)
     axes.scatter(table[column], places, color=colours, marker="D", zorder=3)
@@ -141,7 +151,14 @@ def draw_estimates(axes: Axes, labels: Sequence[str], table: pd.DataFrame, colum
 
 
 def draw(tables: Sequence[pd.DataFrame], by: str, unit: str, path: Path) -> None:
-    """The middle of each group, the profiles, and who beats whom."""
+    """Draw the middle of each group, the profiles, and which group beats which.
+
+    Args:
+        tables: What `measures` has made.
+        by: The setting that the runs are grouped by.
+        unit: What the scores are called.
+        path: The file to write.
+    """
     table, groups, profiles, pairs = tables
     looks = [look(index) for index in range(len(groups))]
     colours = [one["color"] for one in looks]
@@ -172,7 +189,7 @@ def _interval(low: float, high: float, form: str) -> str:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     parser = options("compare", __doc__, groups=True)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
     parser.add_argument(
@@ -184,7 +201,7 @@ def main(arguments: Sequence[str]) -> None:
     picture, *paths = outputs(args, "compare", "groups", "profiles", "pairs")
     for path, one in zip(paths, tables, strict=True):
         write(path, [one])
-    draw(tables, args.by, unit_of(table), picture)
+    draw(tables, args.by, score_unit(table), picture)
     for row in tables[1].itertuples():
         runs = f"{row.runs} run{'s' * (row.runs != 1)}"
         say(f"{args.by} {row.group}: {row.iqm:.4g} ({_interval(row.low, row.high, '.4g')}), {runs}")

@@ -49,7 +49,7 @@ LINES = {
 
 
 def distances(run: Run) -> pd.DataFrame:
-    """One row a rank and instant that at least two ranks have; columns as in the module's docstring."""
+    """Make a row for each rank and instant that at least two ranks have, with the columns of the module's docstring."""
     drawn = Sketches(run)
     parts = []
     mean = np.zeros((drawn.length, drawn.dimension))
@@ -80,19 +80,26 @@ def distances(run: Run) -> pd.DataFrame:
 
 
 def by_instant(data: pd.DataFrame) -> pd.DataFrame:
-    """`time_s`, the mean and the greatest distance, and the columns of `ball`, of each instant."""
+    """Make a row for each instant: `time_s`, the mean and the greatest distance, and the columns of `ball`."""
     distances = {"mean": ("distance_to_mean", "mean"), "greatest": ("distance_to_mean", "max")}
     known = {column: (column, "first") for column in ball.COLUMNS}
     return data.groupby("instant").agg(time_s=("time_s", "mean"), **distances, **known)
 
 
 def kind_of_bound(data: pd.DataFrame) -> str:
-    """The word for the bound of a run's distances."""
+    """Return the word for the bound of a run's distances."""
     return "rigorous" if data["sure"].any() else "estimated"
 
 
 def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> None:
-    """Every rank's distance, their mean and their greatest."""
+    """Draw every rank's distance, their mean and their greatest.
+
+    Args:
+        axes: Where to draw.
+        given: The run.
+        data: Its `distances`.
+        unit_s: The unit of the axis of time.
+    """
     # A line through one instant would not show.
     marker = "o" if data["instant"].nunique() == 1 else None
     for _, rows in data.groupby("rank"):
@@ -117,19 +124,19 @@ def draw_run(axes: Axes, given: Given, data: pd.DataFrame, unit_s: float) -> Non
         axes.set_ylim(bottom=0)
 
 
-def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
-    """A panel for each run; before them the radii of all, if there are several."""
-    several = len(found) > 1
-    unit_s, label = clock(max((data["time_s"].max() for data in found.values() if len(data)), default=0.0))
-    with drawing(path, len(found) + several, 1, (7.5, 1.2 + 3.3 * (len(found) + several)), sharex=True) as (_, axes):
+def draw(by_run: dict[Given, pd.DataFrame], path: Path) -> None:
+    """Draw a panel for each run, and before them the radii of all, if there are several."""
+    several = len(by_run) > 1
+    unit_s, label = clock(max((data["time_s"].max() for data in by_run.values() if len(data)), default=0.0))
+    with drawing(path, len(by_run) + several, 1, (7.5, 1.2 + 3.3 * (len(by_run) + several)), sharex=True) as (_, axes):
         if several:
-            for style, (given, data) in zip(looks(found), found.items(), strict=True):
+            for style, (given, data) in zip(looks(by_run), by_run.items(), strict=True):
                 radius = by_instant(data)
                 axes[0, 0].plot(radius["time_s"] / unit_s, radius["greatest"], label=plain(str(given)), **style)
             axes[0, 0].set_title("radius of each run: the greatest distance of a rank to the mean of all")
             axes[0, 0].set_ylim(bottom=0)
             axes[0, 0].legend()
-        for panel, (given, data) in zip(axes[several:, 0], found.items(), strict=True):
+        for panel, (given, data) in zip(axes[several:, 0], by_run.items(), strict=True):
             draw_run(panel, given, data, unit_s)
         for panel in axes[:, 0]:
             panel.set_ylabel("distance of parameters\nto the mean of all ranks")
@@ -137,7 +144,7 @@ def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
 
 
 def beside(data: pd.DataFrame) -> str:
-    """The radius beside its bound, in words, if that is known."""
+    """Compare the radius with its bound in words, if that is known."""
     known = by_instant(data).dropna()
     known = known[known["greatest"] > 0]
     if known.empty:
@@ -150,13 +157,13 @@ def beside(data: pd.DataFrame) -> str:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("consensus", __doc__).parse_args(arguments)
-    found = {given: distances(given.run) for given in read_runs(args)}
+    by_run = {given: distances(given.run) for given in read_runs(args)}
     picture, table = outputs(args, "consensus")
-    write(table, [given.mark(data) for given, data in found.items()])
-    draw(found, picture)
-    for given, data in found.items():
+    write(table, [given.mark(data) for given, data in by_run.items()])
+    draw(by_run, picture)
+    for given, data in by_run.items():
         if data.empty:
             say(f"{given}: fewer than two ranks have a sketch yet")
             continue

@@ -41,7 +41,7 @@ WAYS: dict[str, Callable[[Run, Path], list[str]]] = {
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     parser = parser_of("convert", __doc__)
     parser.add_argument("run", type=given_path, metavar="RUN", help="folder of a run")
     parser.add_argument("--to", required=True, type=str.lower, choices=[*WAYS, "minari"], help="see above")

@@ -8,7 +8,7 @@ from gala_mpi.runs.spreadsheets import as_cell
 
 
 def as_text(table: pd.DataFrame) -> pd.DataFrame:
-    """The table with an apostrophe before each text that would be a formula. Numbers stay as they are."""
+    """Put an apostrophe before each text of a table that would be a formula. Numbers stay as they are."""
     table = table.copy()
     for name in table:
         if not pd.api.types.is_numeric_dtype(table[name]):

@@ -31,10 +31,10 @@ OTHERS = ["rank", "segment", "time_s", "update", "agent_steps", "total_steps", "
 
 
 def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
-    """The curves of ALL ranks together, then those of each, by the name of its file.
+    """Make the curves of ALL ranks together, then those of each rank, by the name of its file.
 
     A row is a point: `time_s` of training, `agent_steps` of all ranks until then, and the curves, NaN where an interval
-    has no row. A point of ALL is the mean over the rows of all ranks, but for SPEED, which is theirs together. Raises
+    has no row. A point of ALL is the mean over the rows of all ranks, except for SPEED, which is their sum. Raises
     RunError for a run that has not recorded an update yet.
     """
     tables = {table.name: table for table in tables_of(run) if table.name in TABLES}
@@ -44,23 +44,23 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
     edges_s = np.linspace(0, counts["time_s"].max(), POINTS + 1)
     steps = total(run, "agent_steps", edges_s)
     axes = pd.DataFrame({"time_s": edges_s[1:], "agent_steps": steps[1:].round().astype(np.int64)})
-    found = pd.concat(
+    totals = pd.concat(
         [_intervals(table, edges_s[1]) for table in tables.values() if any(p.rows for p in table.parts)], axis=1
     )
-    if (success := f"episode_info/{SUCCESS}") in found and "episodes/length" in found:
+    if (success := f"episode_info/{SUCCESS}") in totals and "episodes/length" in totals:
         # From the key's first appearance on, an episode without it has failed.
-        intervals = found.index.get_level_values("interval")
-        since = intervals >= intervals[found[success, "count"] > 0].min()
-        found[success, "sum"] = found[success, "sum"].fillna(0)
-        found[success, "count"] = found["episodes/length", "count"].where(since)
-    together = _means(found.groupby("interval").sum())
+        intervals = totals.index.get_level_values("interval")
+        since = intervals >= intervals[totals[success, "count"] > 0].min()
+        totals[success, "sum"] = totals[success, "sum"].fillna(0)
+        totals[success, "count"] = totals["episodes/length", "count"].where(since)
+    together = _means(totals.groupby("interval").sum())
     yield ALL, axes.join(together.assign(**{SPEED: pd.Series(speeds(run, edges_s))}))
-    for rank, own in found.groupby("rank"):
+    for rank, own in totals.groupby("rank"):
         yield f"rank-{rank:05d}", axes.join(_means(own.droplevel("rank")))
 
 
 def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
-    """Sum and count of the rows of each curve, by rank and interval. Of SPEED it is the seconds that a step takes."""
+    """Sum and count the rows of each curve, by rank and interval. For SPEED it sums the seconds that a step takes."""
     meanings = json.loads(table.attributes["meaning"])
     parts = []
     for rows in table.pieces():
@@ -86,7 +86,7 @@ def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
     return pd.concat(parts).groupby(level=["rank", "interval"]).sum()
 
 
-def _means(found: pd.DataFrame) -> pd.DataFrame:
-    """The curves of sums and counts, by interval."""
-    means = found.xs("sum", axis=1, level=1) / found.xs("count", axis=1, level=1)
+def _means(totals: pd.DataFrame) -> pd.DataFrame:
+    """Turn sums and counts into curves, by interval."""
+    means = totals.xs("sum", axis=1, level=1) / totals.xs("count", axis=1, level=1)
     return means.assign(**{SPEED: 1 / means.get(SPEED, np.nan)})

@@ -11,7 +11,7 @@ from gala_mpi.units import count_of
 
 
 def to_minari(run: Path, folder: Path) -> list[str]:
-    """Write it, and say how to open it. Raises RunError."""
+    """Write the run's transitions as a dataset, and say how to open it. Raises RunError."""
     # It imports Gymnasium, which the rest of the analysis does without.
     from gala_mpi.runs.datasets.minari import write_dataset
     from gala_mpi.runs.datasets.minari_reader import DATA

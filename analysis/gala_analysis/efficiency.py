@@ -39,19 +39,19 @@ OF_DEVICES = (
     "utilisation",
     "joules_per_million_frames",
 )
-# So many numbers of ranks are all named on an axis.
+# This many numbers of ranks are all named on an axis.
 TICKS = 8
 # Of the table `devices`: the energy is a sum.
 MEASURED = {"utilisation": "mean", "power_w": "mean", "energy_j": "max"}
 
 
 def frames_per_step(run: Run) -> float:
-    """Emulator frames in an agent step; only Atari environments use --frame-skip."""
+    """Return the emulator frames in an agent step. Only Atari environments use --frame-skip."""
     return run.number("frame_skip") if run.is_atari else 1
 
 
 def cost(run: Run) -> dict[str, float]:
-    """What the run has done, and spent; names as in the module's docstring."""
+    """Measure what the run has done and spent, under the names of the module's docstring."""
     last = step_counts(run, 1)
     ends = last.groupby("segment")["time_s"].max()
     spans = {}
@@ -83,7 +83,7 @@ def cost(run: Run) -> dict[str, float]:
 
 
 def use(run: Run, spans: dict[int, float], frames: float) -> dict[str, float]:
-    """What is known of devices; the first rank of each node looks at them."""
+    """Measure the use of the devices, which the first rank of each node records."""
     nodes = {one.number: one.nodes for one in run.segments}
     parts = []
     for (rank, number), pieces in by_file(run.pieces("devices", ["update", "device", *MEASURED], void=True)):
@@ -93,12 +93,12 @@ def use(run: Run, spans: dict[int, float], frames: float) -> dict[str, float]:
         parts.append(of_device.assign(joules=joules, segment=number, node=nodes[number][rank]))
     if not parts:
         return dict.fromkeys(OF_DEVICES, np.nan)
-    found = pd.concat(parts)
+    records = pd.concat(parts)
     wanted = {(number, node) for number, span in spans.items() if span for node in nodes[number].values()}
-    whole = wanted <= set(zip(found["segment"], found["node"], strict=True))
-    joules = found["joules"].sum(skipna=False) if whole else np.nan
+    whole = wanted <= set(zip(records["segment"], records["node"], strict=True))
+    joules = records["joules"].sum(skipna=False) if whole else np.nan
     # Processors do not tell how much of the time they work. A later start may have had fewer devices.
-    gpus = found[found["utilisation"].notna()]
+    gpus = records[records["utilisation"].notna()]
     devices = int((gpus["segment"] == gpus["segment"].max()).sum())
     seconds = gpus["segment"].map(spans)
     always = {number for number, span in spans.items() if span} <= set(gpus["segment"])
@@ -112,7 +112,7 @@ def use(run: Run, spans: dict[int, float], frames: float) -> dict[str, float]:
 
 
 def costs(runs: Sequence[Given]) -> pd.DataFrame:
-    """One row a run; columns as in the module's docstring."""
+    """Make a row for each run, with the columns of the module's docstring."""
     table = pd.DataFrame([{"run": given.name, "group": given.group, **cost(given.run)} for given in runs])
     # A run may have had more ranks, or fewer, before it was resumed.
     each = table["frames"] / table["rank_hours"]
@@ -123,7 +123,7 @@ def costs(runs: Sequence[Given]) -> pd.DataFrame:
 
 
 def draw(table: pd.DataFrame, by: str, path: Path) -> None:
-    """Frames per second and what they cost by the number of ranks; the use of devices by that of ranks on each."""
+    """Draw frames per second and their cost by the number of ranks, and the use of devices by the ranks on each."""
     panels = [
         ("ranks", "frames_per_s", "frames/s, all ranks"),
         ("ranks", "frames_per_node_hour", "frames per node hour"),
@@ -162,7 +162,7 @@ def draw(table: pd.DataFrame, by: str, path: Path) -> None:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("efficiency", __doc__).parse_args(arguments)
     runs = read_runs(args)
     warn_of_mixed_tasks(runs)

@@ -26,7 +26,7 @@ OF_UPDATES = {
     "dead critic": "the explained variance was 0",
     "dead units": "90 % of its hidden units were inactive",
 }
-# A critic is dead by the measure by which a run warns of it: the median of so many updates. So are units.
+# A critic is dead by the measure by which a run warns of it: the median of this many updates. So are units.
 BLIND_BELOW = 1e-4
 DEAD_ABOVE = 0.9
 BLIND_UPDATES = 500
@@ -47,7 +47,15 @@ Event = tuple[float, float, int, str, str]
 def stretches(
     holds: np.ndarray, record: np.ndarray, begin_s: np.ndarray, end_s: np.ndarray, amount: np.ndarray
 ) -> np.ndarray:
-    """The stretches of rows for which something holds: first and last record, begin, end, and the sum of `amount`."""
+    """Find the stretches of rows for which something holds: first and last record, begin, end, and amount.
+
+    Args:
+        holds: Whether it holds, for each row.
+        record: The number of each row's record.
+        begin_s: When each row begins.
+        end_s: When each row ends.
+        amount: What is summed over a stretch.
+    """
     edges = np.flatnonzero(np.diff(holds, prepend=False, append=False))
     first = edges[::2]
     last = edges[1::2] - 1
@@ -55,36 +63,36 @@ def stretches(
     return np.column_stack([record[first], record[last], begin_s[first], end_s[last], sums[last + 1] - sums[first]])
 
 
-def joined(found: np.ndarray, apart_s: float) -> np.ndarray:
-    """The same, with those that follow each other, or come within `apart_s`, as one."""
-    first, last, begin_s, end_s, amount = found.T
+def joined(parts: np.ndarray, apart_s: float) -> np.ndarray:
+    """Join the `stretches` that follow each other, or come within `apart_s`."""
+    first, last, begin_s, end_s, amount = parts.T
     new = np.flatnonzero((first[1:] > last[:-1] + 1) & (begin_s[1:] - end_s[:-1] > apart_s)) + 1
-    starts = np.concatenate([[0], new]) if len(found) else new
-    ends = np.concatenate([starts[1:], [len(found)]])[: len(starts)] - 1
-    sums = np.add.reduceat(amount, starts) if len(found) else amount
+    starts = np.concatenate([[0], new]) if len(parts) else new
+    ends = np.concatenate([starts[1:], [len(parts)]])[: len(starts)] - 1
+    sums = np.add.reduceat(amount, starts) if len(parts) else amount
     return np.column_stack([first[starts], last[ends], begin_s[starts], end_s[ends], sums])
 
 
 def events(run: Run) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """All events in the order of their begin, with the columns of the module's docstring but for run and group.
+    """Find all events, in the order of their begin, with the columns of `health` except run and group.
 
-    And when each rank began each segment, and wrote its last row: rank, segment, from, to.
+    The second table says when each rank began each segment, and wrote its last row: rank, segment, from, to.
     """
     last_s = run.table("updates", ["time_s", "update"], void=True, most=1)["time_s"].max()
     apart_s = float(np.nan_to_num(last_s)) / MOMENTS
-    found, alive = of_updates(run, apart_s)
+    rows, alive = of_updates(run, apart_s)
     notes = run.table("events", ["time_s", "update", "kind", "rank", "text"], void=True)
     losses = list(lost(run, apart_s))
     losses += list(lost_within_updates(run, notes, losses))
-    found += [*starts(run), *silent(run, alive, notes), *losses, *of_hosts(run, apart_s), *noted(notes)]
-    found += late_warnings(run, notes)
-    table = pd.DataFrame(found, columns=COLUMNS).sort_values(["begin_s", "rank"], kind="stable", ignore_index=True)
+    rows += [*starts(run), *silent(run, alive, notes), *losses, *of_hosts(run, apart_s), *noted(notes)]
+    rows += late_warnings(run, notes)
+    table = pd.DataFrame(rows, columns=COLUMNS).sort_values(["begin_s", "rank"], kind="stable", ignore_index=True)
     return table, alive
 
 
 def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
-    """What the table `updates` tells: gaps in it, and all else of OF_UPDATES; and who wrote when."""
-    found = list[Event]()
+    """Find the events of OF_UPDATES in the table `updates`, such as gaps, and when each rank was writing."""
+    detected = list[Event]()
     alive = []
     begins_s = {one.number: one.begin_s for one in run.segments}
     for (rank, segment), pieces in by_file(run.pieces("updates", WATCHED, void=True)):
@@ -95,15 +103,15 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
         regular = pd.DataFrame()
         usual_s = []
         from_s = begins_s[segment]
-        seen = 0
+        count = 0
         for piece in pieces:
             old = min(len(rows), 1)
             rows = pd.concat([rows[-1:], piece])
             time_s = rows["time_s"].to_numpy()
             update = rows["update"].to_numpy()
             new_s = time_s[old:]
-            record = seen + np.arange(len(piece))
-            seen = seen + len(piece)
+            record = count + np.arange(len(piece))
+            count = count + len(piece)
             # Rows are at most `every` updates apart; those recorded by time, and the last one, are closer.
             missing = (np.diff(update, prepend=update[0])[old:] - 1) // every
             since_s = np.roll(time_s, 1)[old:]
@@ -123,12 +131,12 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
         for kind, parts in kinds.items():
             for _, _, begin_s, end_s, amount in joined(np.concatenate(parts), apart_s):
                 what = OF_UPDATES[kind].format(rows=count_of(amount, "row"), times=count_of(amount, "time"))
-                found.append((begin_s, end_s, rank, kind, what))
-    return found, pd.DataFrame(alive, columns=["rank", "segment", "from", "to", "usual_s"])
+                detected.append((begin_s, end_s, rank, kind, what))
+    return detected, pd.DataFrame(alive, columns=["rank", "segment", "from", "to", "usual_s"])
 
 
 def collapses(rows: pd.DataFrame, length: int, every: float) -> Iterator[tuple[str, np.ndarray]]:
-    """The stretches of a dead critic and of dead units, judged over `length` rows that are `every` updates apart."""
+    """Yield the stretches of a dead critic and of dead units, judged over `length` rows `every` updates apart."""
     time_s = rows["time_s"].to_numpy()
     record = rows["update"].to_numpy() // every
     blind = rows["explained_variance"].abs() < BLIND_BELOW
@@ -144,13 +152,13 @@ def collapses(rows: pd.DataFrame, length: int, every: float) -> Iterator[tuple[s
 def by_file(
     pieces: Iterable[pd.DataFrame], writer: str = "rank"
 ) -> Iterator[tuple[tuple[int, int], Iterator[pd.DataFrame]]]:
-    """Pieces that have rows, with those of one rank and segment together."""
+    """Group the pieces that have rows by their rank and segment."""
     some = (piece for piece in pieces if len(piece))
     return itertools.groupby(some, lambda piece: (int(piece[writer].iat[0]), int(piece["segment"].iat[0])))
 
 
 def starts(run: Run) -> Iterator[Event]:
-    """Ranks that went on from a checkpoint, and those without a file."""
+    """Yield the ranks that resumed from a checkpoint, and those without a file."""
     number = 0
     for segment in run.segments:
         begin_s = segment.begin_s
@@ -167,11 +175,11 @@ def starts(run: Run) -> Iterator[Event]:
 
 
 def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event]:
-    """Ranks whose rows end before those of others, and not in order.
+    """Yield the ranks whose rows end before those of others, and not in order.
 
-    One that was killed has left its file open, and has not touched it for a while. One that was cut off is told by its
-    rows, which end long before the last ones; but not where each rank has a budget of its own, and ends when that is
-    spent. A rank inside a long step goes on writing rows of `memory`.
+    One that was killed has left its file open, and has not touched it for a while. One that was cut off has rows that
+    end long before the last ones, which means nothing where each rank has a budget of its own. A rank inside a long
+    step keeps writing rows of `memory`.
     """
     in_order = notes[(notes["kind"] == "ended") & ~notes["text"].astype(str).str.startswith(f"exit code {FAILED}")]
     ended = set(zip(in_order["writer"], in_order["segment"], strict=True))
@@ -201,32 +209,32 @@ def silent(run: Run, alive: pd.DataFrame, notes: pd.DataFrame) -> Iterator[Event
 
 
 def lost(run: Run, apart_s: float) -> Iterator[Event]:
-    """Ranks that others heard nothing of."""
+    """Yield the ranks that others heard nothing of."""
     heard = run.pieces("neighbours", ["time_s", "update", "rank", "lost"], void=True)
     for (receiver, _), pieces in by_file(heard, "receiver"):
         of_sender = dict[int, list[np.ndarray]]()
-        seen = 0
+        count = 0
         last = -1
         for piece in pieces:
             # The rows of one update are one record.
-            record = seen + np.cumsum(np.diff(piece["update"], prepend=last) != 0)
-            seen = record[-1]
+            record = count + np.cumsum(np.diff(piece["update"], prepend=last) != 0)
+            count = record[-1]
             last = piece["update"].iat[-1]
             for sender, rows in piece.assign(record=record).groupby("rank") if piece["lost"].any() else ():
                 time_s = rows["time_s"].to_numpy()
                 holds = rows["lost"].to_numpy(bool)
-                found = stretches(holds, rows["record"].to_numpy(), time_s, time_s, holds)
-                of_sender.setdefault(int(sender), []).append(found)
+                silences = stretches(holds, rows["record"].to_numpy(), time_s, time_s, holds)
+                of_sender.setdefault(int(sender), []).append(silences)
         for sender, parts in of_sender.items():
             for _, _, begin_s, end_s, _ in joined(np.concatenate(parts), apart_s):
                 yield begin_s, end_s, sender, "lost", f"rank {receiver} received nothing from it"
 
 
 def lost_within_updates(run: Run, notes: pd.DataFrame, known: list[Event]) -> Iterator[Event]:
-    """The losses that ranks have noted and that are not `known`: `neighbours` has rows only at the ends of updates."""
-    told = defaultdict[int, list[tuple[float, float]]](list)
+    """Yield the recorded losses that are not `known`: `neighbours` has rows only at the ends of updates."""
+    spans = defaultdict[int, list[tuple[float, float]]](list)
     for begin_s, end_s, rank, *_ in known:
-        told[rank].append((begin_s, end_s))
+        spans[rank].append((begin_s, end_s))
     for segment in run.segments:
         own = notes[notes["segment"] == segment.number]
         rows = own[own["kind"].isin(["lost", "back"])]
@@ -235,13 +243,13 @@ def lost_within_updates(run: Run, notes: pd.DataFrame, known: list[Event]) -> It
         credible = rows.groupby("writer")["rank"].transform("nunique") <= segment.size / 2
         losses = rows.assign(back_s=back_s)[credible & (rows["kind"] == "lost")]
         for begin_s, end_s, rank, writer in losses[["time_s", "back_s", "rank", "writer"]].itertuples(index=False):
-            if not any(first_s <= end_s and begin_s <= last_s for first_s, last_s in told[rank]):
-                told[rank].append((begin_s, end_s))
+            if not any(first_s <= end_s and begin_s <= last_s for first_s, last_s in spans[rank]):
+                spans[rank].append((begin_s, end_s))
                 yield begin_s, end_s, rank, "lost", f"rank {writer} received nothing from it"
 
 
 def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
-    """Hosts without memory, each told by its first rank."""
+    """Yield the hosts that ran out of memory, each under its first rank."""
     first = {(one.number, node): rank for one in run.segments for rank, node in sorted(one.nodes.items(), reverse=True)}
     looks = run.pieces("memory", ["time_s", "update", "host_free_bytes", "host_swap_bytes"], void=True)
     for (rank, segment), pieces in by_file(looks):
@@ -255,8 +263,8 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
             ("low memory", rows["host_free_bytes"] < ROOM_BYTES, "less than 1 GiB was free"),
             ("swapping", swapped > ROOM_BYTES, "more than 1 GiB was swapped out"),
         ):
-            found = stretches(holds.to_numpy(), np.arange(len(rows)), time_s, time_s, holds)
-            for _, _, begin_s, end_s, _ in joined(found, apart_s):
+            shortages = stretches(holds.to_numpy(), np.arange(len(rows)), time_s, time_s, holds)
+            for _, _, begin_s, end_s, _ in joined(shortages, apart_s):
                 yield begin_s, end_s, rank, kind, f"{what} on its host {node}".rstrip()
 
 
@@ -269,7 +277,9 @@ def late_warnings(run: Run, notes: pd.DataFrame) -> Iterator[Event]:
 
 
 def noted(notes: pd.DataFrame) -> Iterator[Event]:
-    """What the ranks themselves noted, each text of a rank once in a segment, but every restart of a simulator."""
+    """Yield what the ranks themselves noted: each text of a rank once in a segment, but every restart of a
+    simulator.
+    """
     for row in notes[notes["kind"] == RESTART].itertuples():
         yield row.time_s, row.time_s, row.writer, RESTART, row.text
     alike = notes[notes["kind"].isin(NOTED)].groupby(["writer", "segment", "kind", "text"])

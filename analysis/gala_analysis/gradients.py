@@ -43,12 +43,13 @@ from gala_mpi.units import count_of
 COLUMNS = ["begin_s", "end_s", "ranks", "updates", "mixed", "correlation", "diversity"]
 GRADIENTS = "gradient_sketches"
 MOST_MIXED = 0.9
-# Over so many pairs of instants means are taken, of what is mixed and in the drawing.
+# Over this many pairs of instants means are taken, of what is mixed and in the drawing.
 SMOOTHED = 20
 
 
 def movements(run: Run) -> pd.DataFrame:
-    """One row a pair of successive instants that two ranks or more have: begin_s, end_s, ranks, updates, and sums.
+    """Make a row for each pair of successive instants that two ranks or more have: begin_s, end_s, ranks, updates, and
+    sums.
 
     `common` is the square of the mean movement, `single` the sum of the squares of what sets a rank's apart from it,
     `apart` that of the distances to the mean before, and `back` the product of the two: how far ranks have come back.
@@ -89,12 +90,12 @@ def movements(run: Run) -> pd.DataFrame:
 
 
 def correlations(run: Run) -> pd.DataFrame:
-    """Columns as in the module's docstring: measured if the run has sketches of gradients, else estimated."""
+    """Make the table of the module's docstring: measured if the run has sketches of gradients, else estimated."""
     return measured(run) if run.rows(GRADIENTS) else estimated(run)
 
 
 def measured(run: Run) -> pd.DataFrame:
-    """One row an instant at which two ranks or more have sketched a gradient that is finite and not 0."""
+    """Make a row for each instant at which two ranks or more have sketched a gradient that is finite and not 0."""
     drawn = Sketches(run, table=GRADIENTS)
     totals, directions = np.zeros((2, drawn.length, drawn.dimension))
     sums = np.zeros((3, drawn.length))
@@ -117,9 +118,9 @@ def measured(run: Run) -> pd.DataFrame:
 
 
 def estimated(run: Run) -> pd.DataFrame:
-    """One row a pair of successive instants."""
+    """Make a row for each pair of successive instants, from the sketches of the parameters."""
     table = movements(run)
-    # Mixing goes on evenly, and a single pair tells little of it.
+    # Mixing proceeds evenly, and a single pair tells little of it.
     near = table[["back", "apart"]].rolling(SMOOTHED, min_periods=1, center=True).sum()
     mixed = (near["back"] / near["apart"].where(near["apart"] > 0)).fillna(0).clip(0, 1)
     hidden = mixed > MOST_MIXED
@@ -132,33 +133,33 @@ def estimated(run: Run) -> pd.DataFrame:
     whole = table["common"] + single
     correlation = (table["common"] - single / (table["ranks"] - 1)) / whole.where(whole > 0)
     diversity = whole / (table["ranks"] * table["common"]).where(table["common"] > 0)
-    found = {"correlation": correlation.mask(hidden), "diversity": diversity.mask(hidden)}
-    return table.assign(mixed=mixed, **found)[COLUMNS]
+    columns = {"correlation": correlation.mask(hidden), "diversity": diversity.mask(hidden)}
+    return table.assign(mixed=mixed, **columns)[COLUMNS]
 
 
 def smooth(values: pd.Series) -> pd.Series:
-    """The mean over some pairs of instants, where there is a value."""
+    """Average over some pairs of instants, where there is a value."""
     return values.rolling(SMOOTHED, min_periods=1, center=True).mean().where(values.notna())
 
 
-def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
-    """The correlation of each run over time, and below it how much mixing has hidden."""
-    unit_s, label = clock(max((data["end_s"].max() for data in found.values() if len(data)), default=0.0))
+def draw(by_run: dict[Given, pd.DataFrame], path: Path) -> None:
+    """Draw the correlation of each run over time, and below it how much mixing has hidden."""
+    unit_s, label = clock(max((data["end_s"].max() for data in by_run.values() if len(data)), default=0.0))
     heights = (2, 2, 1)
     with drawing(path, 3, 1, (7.5, 8.0), sharex=True, height_ratios=heights) as (_, ((top,), (middle,), (bottom,))):
-        for style, (given, data) in zip(looks(found), found.items(), strict=True):
+        for style, (given, data) in zip(looks(by_run), by_run.items(), strict=True):
             time = data["end_s"] / unit_s
             for panel, column in ((top, "correlation"), (middle, "diversity")):
                 panel.plot(time, data[column], ".", color=style["color"], alpha=0.3, markersize=4)
                 panel.plot(time, smooth(data[column]), label=plain(str(given)), **style)
             bottom.plot(time, data["mixed"], **style)
-        if not any(data["correlation"].notna().any() for data in found.values()):
-            said = (
+        if not any(data["correlation"].notna().any() for data in by_run.values()):
+            reason = (
                 "sketches are too far apart to tell"
-                if any(map(len, found.values()))
+                if any(map(len, by_run.values()))
                 else "no update between two sketches"
             )
-            top.text(0.5, 0.5, said, transform=top.transAxes, ha="center")
+            top.text(0.5, 0.5, reason, transform=top.transAxes, ha="center")
         top.axhline(0, color="black", linewidth=0.8)
         top.set_ylabel("correlation of the updates\nof different ranks")
         top.legend()
@@ -176,13 +177,13 @@ def draw(found: dict[Given, pd.DataFrame], path: Path) -> None:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("gradients", __doc__).parse_args(arguments)
-    found = {given: correlations(given.run) for given in read_runs(args)}
+    by_run = {given: correlations(given.run) for given in read_runs(args)}
     picture, table = outputs(args, "gradients")
-    write(table, [given.mark(data) for given, data in found.items()])
-    draw(found, picture)
-    for given, data in found.items():
+    write(table, [given.mark(data) for given, data in by_run.items()])
+    draw(by_run, picture)
+    for given, data in by_run.items():
         if data.empty:
             say(f"{given}: fewer than two ranks have finished an update between the same two sketches")
         elif data["correlation"].isna().mean() > 0.5:

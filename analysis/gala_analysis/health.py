@@ -55,66 +55,75 @@ LOOKS = {
     "warning": (GREY, "."),
     "resumed": (GREEN, "^"),
 }
-# Events of a run, and ranks of one, that are told in words.
-TOLD = 30
+# Events of a run, and ranks of one, that are printed.
+MOST_LINES = 30
 NAMED = 10
-# What comes over several ranks within so many seconds is told as one.
+# What comes over several ranks within this many seconds counts as one.
 SAME_S = 1.0
 Line = tuple[float, float, str, str, str]
 
 
-def draw_run(axes: Axes, name: str, found: pd.DataFrame, alive: pd.DataFrame) -> None:
-    """The time line of a run: a grey line up to the last row of each rank and segment, and its events on it."""
-    last_s = max(alive["to"].max() if len(alive) else 0.0, found["end_s"].max() if len(found) else 0.0)
+def draw_run(axes: Axes, name: str, table: pd.DataFrame, alive: pd.DataFrame) -> None:
+    """Draw a run's time line: a grey line up to the last row of each rank and segment, and its events on it.
+
+    Args:
+        axes: Where to draw.
+        name: The run's name.
+        table: Its events.
+        alive: When each rank was writing.
+    """
+    last_s = max(alive["to"].max() if len(alive) else 0.0, table["end_s"].max() if len(table) else 0.0)
     unit_s, label = clock(last_s)
     axes.hlines(alive["rank"], alive["from"] / unit_s, alive["to"] / unit_s, color=GREY, linewidth=1)
     for kind, (colour, mark) in LOOKS.items():
-        rows = found[found["kind"] == kind]
+        rows = table[table["kind"] == kind]
         if len(rows):
             # What others tell of a silent rank is to be seen on its line.
             width = 8 if kind == "silent" else 4
             axes.hlines(rows["rank"], rows["begin_s"] / unit_s, rows["end_s"] / unit_s, color=colour, linewidth=width)
             axes.plot(rows["begin_s"] / unit_s, rows["rank"], mark, color=colour, label=kind)
-    axes.set_title(plain(name) + ("" if len(found) else ": no problems found"))
+    axes.set_title(plain(name) + ("" if len(table) else ": no problems found"))
     axes.set_xlabel(label)
     axes.set_ylabel("rank")
     axes.locator_params(axis="y", integer=True)
     axes.invert_yaxis()
-    if len(found):
+    if len(table):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame]], path: Path) -> None:
-    """A time line for each run."""
-    with drawing(path, len(found), 1, (7.5, 3.2 * len(found))) as (_, axes):
-        for panel, (given, tables) in zip(axes[:, 0], found.items(), strict=True):
+def draw(by_run: dict[Given, tuple[pd.DataFrame, pd.DataFrame]], path: Path) -> None:
+    """Draw a time line for each run."""
+    with drawing(path, len(by_run), 1, (7.5, 3.2 * len(by_run))) as (_, axes):
+        for panel, (given, tables) in zip(axes[:, 0], by_run.items(), strict=True):
             draw_run(panel, str(given), *tables)
 
 
-def tell(name: str, found: pd.DataFrame) -> None:
-    """The events of a run in words."""
-    if found.empty:
+def print_events(name: str, table: pd.DataFrame) -> None:
+    """Print the events of a run in words."""
+    if table.empty:
         say(f"{name}: no problems found")
         return
     # Every rank has a row for each resume.
-    kinds = found["kind"][(found["kind"] != "resumed") | ~found.duplicated(["kind", "what"])]
+    kinds = table["kind"][(table["kind"] != "resumed") | ~table.duplicated(["kind", "what"])]
     say(f"{name}: {', '.join(f'{number} {kind}' for kind, number in kinds.value_counts().items())}")
-    lines = list(told(found))
+    lines = list(group_events(table))
     for begin_s, end_s, who, kind, what in foremost(lines):
         until = f" to {end_s:,.0f} s" if end_s > begin_s + SAME_S else " s"
         say(f"  {begin_s:,.0f}{until}, {who}, {kind}: {what}")
-    if len(lines) > TOLD:
-        say(f"  and {len(lines) - TOLD:,} more, which are in the table")
+    if len(lines) > MOST_LINES:
+        say(f"  and {len(lines) - MOST_LINES:,} more, which are in the table")
 
 
 def foremost(lines: Iterable[Line]) -> list[Line]:
-    """The first TOLD lines, in the order of time. Restarts may be thousands, and displace no other event."""
-    return sorted(sorted(lines, key=lambda line: line[3] == RESTART)[:TOLD], key=lambda line: line[0])
+    """Return the first MOST_LINES lines in the order of time. Restarts may be thousands, and displace no
+    other event.
+    """
+    return sorted(sorted(lines, key=lambda line: line[3] == RESTART)[:MOST_LINES], key=lambda line: line[0])
 
 
-def told(found: pd.DataFrame) -> Iterator[Line]:
-    """Begin, end, ranks, kind and what of the events; what came over many ranks at once is one."""
-    rows = found.sort_values(["kind", "what", "begin_s"], kind="stable")
+def group_events(table: pd.DataFrame) -> Iterator[Line]:
+    """List begin, end, ranks, kind and text of the events. What came over many ranks at once is one event."""
+    rows = table.sort_values(["kind", "what", "begin_s"], kind="stable")
     words = rows[["kind", "what"]]
     times = rows[["begin_s", "end_s"]]
     new = (words != words.shift()).any(axis=1) | (times.diff().abs() > SAME_S).any(axis=1)
@@ -127,12 +136,12 @@ def told(found: pd.DataFrame) -> Iterator[Line]:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("health", __doc__).parse_args(arguments)
-    found = {given: events(given.run) for given in read_runs(args)}
+    by_run = {given: events(given.run) for given in read_runs(args)}
     picture, table = outputs(args, "health")
-    write(table, [given.mark(of_run) for given, (of_run, _) in found.items()])
-    draw(found, picture)
-    for given, (of_run, _) in found.items():
-        tell(str(given), of_run)
+    write(table, [given.mark(of_run) for given, (of_run, _) in by_run.items()])
+    draw(by_run, picture)
+    for given, (of_run, _) in by_run.items():
+        print_events(str(given), of_run)
     say(picture, table)

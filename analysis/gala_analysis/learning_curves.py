@@ -49,17 +49,23 @@ COLUMNS = {"steps": "agent_steps", "time": "time_s", "updates": "updates"}
 def total(
     run: Run, column: str, time_s: np.ndarray, mean: bool = False, more: Sequence[pd.DataFrame] = ()
 ) -> np.ndarray:
-    """`agent_steps` or `update` of all ranks together at the given instants, or their mean.
+    """Interpolate a counter of all ranks together between their rows.
 
-    Between a rank's rows it is interpolated. Before the first start whose files are here it is what that began with.
-    `more` are further rows to use, such as those of `step_counts`.
+    Before the first start whose files are here, it is what that start began with.
+
+    Args:
+        run: The run.
+        column: `agent_steps` or `update`.
+        time_s: The instants.
+        mean: Whether to average over the ranks, in place of summing.
+        more: Further rows to use, such as those of `step_counts`.
     """
     if not len(time_s):
         return np.zeros(0)
     tables = [run.table(name, ["time_s", "update", "agent_steps"], most=POINTS) for name in ("updates", "episodes")]
     known = pd.concat([*tables, *filter(len, [within_updates(run, POINTS)]), *more])
     summed = np.zeros(len(time_s))
-    # A segment that went on from others has its own ranks, which count from what those had.
+    # A segment that resumed from others has its own ranks, which count from what those had.
     firsts = [run.segments[0], *(segment for segment in run.segments[1:] if segment.resumed is not None)]
     for first, following in itertools.zip_longest(firsts, firsts[1:]):
         since = first.begin_s
@@ -83,22 +89,29 @@ def total(
 
 
 def unseen(run: Run) -> float:
-    """The steps that all ranks together have taken in starts whose files are missing."""
-    found = 0.0
+    """Count the steps that all ranks together have taken in starts whose files are missing."""
+    steps = 0.0
     number = 0
     for segment in run.segments:
         if segment.number > number and segment.resumed:
             begin_s = segment.begin_s
             begins, before = total(run, "agent_steps", np.array([begin_s, np.nextafter(begin_s, 0)]))
-            found += begins - (before if number else 0)
+            steps += begins - (before if number else 0)
         number = segment.number + 1
-    return found
+    return steps
 
 
 def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.DataFrame:
-    """Episodes in the order of their ends over all ranks; columns as in the module's docstring, but for the group."""
+    """List the episodes of all ranks in the order of their ends, with the columns of the module's docstring.
+
+    Args:
+        run: The run.
+        window: The number of episodes in the mean.
+        name: The value of the column `run`. There is no column `group`.
+        points: A longer run is thinned to about this many rows.
+    """
     every = max(-(-run.rows("episodes") // points), 1)
-    seen = 0
+    count = 0
     running = RunningMeans(run, window)
     rows = []
     last = None
@@ -108,63 +121,63 @@ def curve(run: Run, window: int, name: str = "", points: int = POINTS) -> pd.Dat
         rows.append((time_s, number, value, mean.value, mean.episodes, provisional, decisive))
 
     for piece in run.by_time("episodes", ["time_s", "update", "env_index", "episode_return"]):
-        numbers = np.arange(len(piece)) + seen
-        seen = seen + len(piece)
+        numbers = np.arange(len(piece)) + count
+        count = count + len(piece)
         for one in running.needed(piece.assign(number=numbers + 1, point=numbers // every), "point").itertuples():
             running.add(one.segment, one.rank, one.env_index, one.episode_return)
             last = one.time_s, one.number, one.episode_return
             if one.number % every == 0:
                 note(*last)
-    if seen % every:
+    if count % every:
         note(*last)
     columns = ["time_s", "episodes", "episode_return", "mean_return", "averaged", "provisional", "decisive"]
-    found = pd.DataFrame(rows, columns=columns, dtype=float)
-    time_s = found["time_s"].to_numpy(float)
+    table = pd.DataFrame(rows, columns=columns, dtype=float)
+    time_s = table["time_s"].to_numpy(float)
     return pd.DataFrame(
         {
             "run": name or run.folder.resolve().name,
             "time_s": time_s,
             "agent_steps": np.round(total(run, "agent_steps", time_s)).astype(np.int64),
             "updates": total(run, "update", time_s, mean=True),
-            "episodes": found["episodes"].astype(np.int64),
-            "episode_return": found["episode_return"],
-            "mean_return": found["mean_return"],
-            "episodes_in_window": found["averaged"].astype(np.int64),
-            "provisional": found["provisional"].astype(bool),
-            "decisive": found["decisive"].astype(bool),
+            "episodes": table["episodes"].astype(np.int64),
+            "episode_return": table["episode_return"],
+            "mean_return": table["mean_return"],
+            "episodes_in_window": table["averaged"].astype(np.int64),
+            "provisional": table["provisional"].astype(bool),
+            "decisive": table["decisive"].astype(bool),
         }
     )
 
 
 def trusted(data: pd.DataFrame) -> pd.DataFrame:
-    """The rows of a `curve` from which its best mean is taken: decisive ones, else the last."""
+    """Select the rows of a `curve` from which its best mean is taken: decisive ones, else the last."""
     return data[data["decisive"]] if data["decisive"].any() else data[-1:]
 
 
 def unbiased(data: pd.DataFrame) -> pd.DataFrame:
-    """The rows of a `curve` that its line goes through: no provisional ones, unless there are no others."""
+    """Select the rows of a `curve` that its line goes through: no provisional ones, unless there are no others."""
     return data if data["provisional"].all() else data[~data["provisional"]]
 
 
 def metric_curves(run: Run, window: int) -> pd.DataFrame:
-    """The points of the user's metrics; columns as in the module's docstring, but for the run and the group."""
-    found = user_metrics.points(run, window)
-    time_s = found["time_s"].to_numpy(float)
-    known = found["total_steps"].to_numpy(float)
+    """List the points of the user's metrics, with the columns of the module's docstring except run and group."""
+    table = user_metrics.points(run, window)
+    time_s = table["time_s"].to_numpy(float)
+    known = table["total_steps"].to_numpy(float)
     steps = np.where(np.isnan(known), total(run, "agent_steps", time_s), known).round().astype(np.int64)
-    found = found.assign(agent_steps=steps, updates=total(run, "update", time_s, mean=True))
-    return found[["table", "name", "time_s", "agent_steps", "updates", "value", "given", "episodes_in_window"]]
+    table = table.assign(agent_steps=steps, updates=total(run, "update", time_s, mean=True))
+    return table[["table", "name", "time_s", "agent_steps", "updates", "value", "given", "episodes_in_window"]]
 
 
 def seams(run: Run) -> pd.DataFrame:
-    """Where the run was resumed: time_s, agent_steps and updates, as in `curve`, one row a segment that went on."""
+    """List where the run was resumed, with time_s, agent_steps and updates as in `curve`."""
     time_s = np.array([segment.begin_s for segment in run.segments if segment.resumed], float)
     steps = np.round(total(run, "agent_steps", time_s)).astype(np.int64)
     return pd.DataFrame({"time_s": time_s, "agent_steps": steps, "updates": total(run, "update", time_s, mean=True)})
 
 
 def band(curves: Sequence[pd.DataFrame], along: str) -> pd.DataFrame:
-    """The mean of several curves, the least and the greatest, where all of them are known."""
+    """Compute the mean of several curves, the least and the greatest, where all of them are known."""
     curves = [unbiased(data) for data in curves]
     begin = max(data[along].iloc[0] for data in curves)
     end = min(data[along].iloc[-1] for data in curves)
@@ -175,13 +188,20 @@ def band(curves: Sequence[pd.DataFrame], along: str) -> pd.DataFrame:
 
 
 def draw_seams(axes: Axes, places: Iterable[float], colour: str) -> None:
-    """Dotted lines where runs were resumed."""
+    """Draw dotted lines where runs were resumed."""
     for number, place in enumerate(places):
         axes.axvline(place, color=colour, linewidth=0.8, linestyle=":", label="" if number else "resumed")
 
 
 def draw_runs(axes: Axes, curves: dict[Given, pd.DataFrame], along: str, unit: float) -> None:
-    """A line for each run, with single episodes behind it."""
+    """Draw a line for each run, with single episodes behind it.
+
+    Args:
+        axes: Where to draw.
+        curves: The `curve` of each run.
+        along: The column of the horizontal axis.
+        unit: By what to divide that column.
+    """
     for index, (given, data) in enumerate(curves.items()):
         style = look(index)
         draw_seams(axes, seams(given.run)[along] / unit, style["color"])
@@ -192,7 +212,15 @@ def draw_runs(axes: Axes, curves: dict[Given, pd.DataFrame], along: str, unit: f
 
 
 def draw_groups(axes: Axes, runs: Collection[Given], bands: dict[str, pd.DataFrame], along: str, unit: float) -> None:
-    """A line and a band for each group, with the seams of its runs as far as that goes."""
+    """Draw a line and a band for each group, with the seams of its runs as far as that goes.
+
+    Args:
+        axes: Where to draw.
+        runs: The runs of all groups.
+        bands: The `band` of each group.
+        along: The column of the horizontal axis.
+        unit: By what to divide that column.
+    """
     for index, (group, data) in enumerate(bands.items()):
         style = look(index)
         number = int(data["runs"].iloc[0])
@@ -204,7 +232,7 @@ def draw_groups(axes: Axes, runs: Collection[Given], bands: dict[str, pd.DataFra
 
 
 def x_axis(curves: Iterable[pd.DataFrame], x: str) -> tuple[float, str]:
-    """By what to divide the column of --x, and its label."""
+    """Return by what to divide the column of --x, and its label."""
     greatest = max((data[COLUMNS[x]].max() for data in curves if len(data)), default=0.0)
     unit, label = clock(greatest) if x == "time" else scale(greatest)
     if x != "time":
@@ -213,19 +241,34 @@ def x_axis(curves: Iterable[pd.DataFrame], x: str) -> tuple[float, str]:
 
 
 def write_metrics(runs: Iterable[Given], x: str, window: int, beside: Path) -> list[Path]:
-    """Write the table and the figure of the user's metrics, if there are any; their paths."""
-    found = {given: metric_curves(given.run, window) for given in runs}
-    if all(data.empty for data in found.values()):
+    """Write the table and the figure of the user's metrics, if there are any, and return their paths.
+
+    Args:
+        runs: The runs of the command line.
+        x: The value of --x.
+        window: The number of episodes in a mean.
+        beside: The figure of the returns, beside which they go.
+    """
+    by_run = {given: metric_curves(given.run, window) for given in runs}
+    if all(data.empty for data in by_run.values()):
         return []
     table, picture = (output(beside.parent, f"{beside.stem}-metrics{end}") for end in (".csv", beside.suffix))
-    write(table, [given.mark(data) for given, data in found.items()])
-    lines = [(given.group or given.name, data) for given, data in found.items()]
-    user_metrics.draw(lines, COLUMNS[x], *x_axis(found.values(), x), window, picture)
+    write(table, [given.mark(data) for given, data in by_run.items()])
+    lines = [(given.group or given.name, data) for given, data in by_run.items()]
+    user_metrics.draw(lines, COLUMNS[x], *x_axis(by_run.values(), x), window=window, path=picture)
     return [table, picture]
 
 
 def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: str, window: int, path: Path) -> None:
-    """The runs, or the groups if there are some."""
+    """Draw the runs, or the groups if there are some.
+
+    Args:
+        curves: The `curve` of each run.
+        bands: The `band` of each group.
+        x: The value of --x.
+        window: The number of episodes in a mean.
+        path: The file to write.
+    """
     along = COLUMNS[x]
     runs = [given.run for given in curves]
     unit, label = x_axis(curves.values(), x)
@@ -235,8 +278,8 @@ def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: s
         else:
             draw_runs(axes, curves, along, unit)
         axes.set_xlabel(label)
-        unit_of = runs[0].attributes("episodes")["units"].get("episode_return", "")
-        axes.set_ylabel(f"episode return ({plain(str(unit_of))})")
+        reward_unit = runs[0].attributes("episodes")["units"].get("episode_return", "")
+        axes.set_ylabel(f"episode return ({plain(str(reward_unit))})")
         tasks = ", ".join(sorted({f"{plain(run.env_id)}, {run.sizes}" for run in runs}))
         axes.set_title(f"{tasks}: mean of the last {count_of(window, 'episode')}", wrap=True)
         if all(data.empty for data in curves.values()):
@@ -246,7 +289,7 @@ def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: s
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     parser = options("learning-curves", __doc__)
     parser.add_argument("--window", type=count, default=100, help="episodes to average over (default 100)")
     parser.add_argument("--x", type=str.lower, choices=[*COLUMNS], default="steps", help="the x axis (default steps)")

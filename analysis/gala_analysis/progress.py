@@ -11,12 +11,12 @@ PATIENCE_S = 2.0
 
 @cache
 def warn(what: str) -> None:
-    """Say it once."""
+    """Print a warning, each text only once."""
     print(f"warning: {what}", file=sys.stderr)
 
 
 class Progress:
-    """Tells a terminal how much of some rows is read, if that takes longer than some seconds."""
+    """Shows on a terminal how much of some rows is read, if that takes longer than some seconds."""
 
     def __init__(self, what: str, rows: int) -> None:
         self._what = what
@@ -25,7 +25,7 @@ class Progress:
         self._next_s = time.monotonic() + PATIENCE_S
 
     def read(self, rows: int) -> None:
-        """So many more."""
+        """Count further `rows` as read."""
         self._read += rows
         if self._rows and time.monotonic() > self._next_s and sys.stderr.isatty():
             self._next_s = time.monotonic() + 0.5

@@ -14,6 +14,7 @@ from gala_mpi.runs.reader import TYPES, StoredTable, predates
 
 def piece_of(
     file: h5py.File,
+    *,
     name: str,
     only: Sequence[str],
     begin: int,
@@ -21,11 +22,19 @@ def piece_of(
     most: int | None,
     labels: Mapping[str, int],
 ) -> tuple[pd.DataFrame, int | None]:
-    """Rows of a table from `begin` on as a frame of so many bytes, and where the next one begins; None after the last.
+    """Read rows of a table as a frame. Returns it, and where the next piece begins; None after the last.
 
-    With `most`, so many rows of the whole table at even distances. Vectors become one object a row, and texts strings.
-    If the file is from before there was such a table, the frame is empty; a column that it lacks is NaN.
-    `labels` are its first columns, each with one value for all rows.
+    Vectors become one object a row, and texts strings. If the file is from before there was such a table, the frame is
+    empty; a column that it lacks is NaN.
+
+    Args:
+        file: An open file of metrics.
+        name: The table's name.
+        only: The columns to read; by default all.
+        begin: The first row.
+        most_bytes: The size of the piece.
+        most: If given, read this many rows of the whole table at even distances.
+        labels: The frame's first columns, each with one value for all rows.
     """
     if predates(file, name):
         empty = dict.fromkeys(only or TYPES[name].names, np.empty(0, object))
@@ -43,8 +52,8 @@ def piece_of(
         rows = slice(max(length - 1, 0) % step, None, step)
         end = length
     read = table.read(columns, rows)
-    found = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
-    return pd.DataFrame({**labels, **found}), end if end < length else None
+    values = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
+    return pd.DataFrame({**labels, **values}), end if end < length else None
 
 
 def _column(values: np.ndarray) -> np.ndarray | list[Any]:

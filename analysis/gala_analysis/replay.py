@@ -39,10 +39,10 @@ class MixRecord:
 
 
 def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
-    """`bound` and `expected` by instant, for `sketches` with `instant`, `rank` and `update`.
+    """Compute `bound` and `expected` by instant, for `sketches` with `instant`, `rank` and `update`.
 
-    An instant is left out unless all ranks have drawn a sketch, and all that led to these is on record. None if no
-    instant is left, or the run was resumed, is too large, has 16-bit messages, or mixes within updates.
+    An instant is left out unless all ranks have drawn a sketch, and all that led to these is on record. Returns None if
+    no instant is left, or the run was resumed, is too large, has 16-bit messages, or mixes within updates.
     """
     rows = max(run.rows("neighbours"), run.rows("updates"))
     if len(run.segments) > 1 or interleaved(run.segments[0]) or rows > MOST_ROWS or rows * len(sketches) > MOST_WORK:
@@ -77,7 +77,7 @@ def radii(run: Run, sketches: pd.DataFrame) -> pd.DataFrame | None:
 
 
 def history(run: Run) -> dict[Update, MixRecord]:
-    """The mixes whose whole past is on record, each after all that it depends on."""
+    """List the mixes whose whole past is on record, each after all that it depends on."""
     heard = run.table("neighbours", ["update", "rank", "staleness", "message_update", "weight"])
     # Nothing was mixed, or the files are from before weights were recorded.
     if heard["weight"].isna().all():

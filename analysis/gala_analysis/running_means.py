@@ -14,7 +14,7 @@ from gala_mpi.runs.growing_file import left_open
 from gala_mpi.runs.reader import RunError
 from gala_mpi.settings.limits import SIMULATORS
 
-# A rank is silent once it has missed so many of its records, or --neighbour-timeout-s has passed if that is longer.
+# A rank is silent once it has missed this many of its records, or --neighbour-timeout-s has passed if that is longer.
 MISSED_RECORDS = 4
 
 
@@ -45,14 +45,22 @@ class RunningMeans:
             self._silent_s[segment, rank] = times.max() + max(timeout_s, MISSED_RECORDS * times.diff().median())
 
     def needed(self, episodes: pd.DataFrame, point: str) -> pd.DataFrame:
-        """Of the rows with one value in the column `point`, those that can be in the mean after the last of them."""
+        """Select, for each value of the column `point`, the episodes that can be in the mean after the last of them."""
         fewest = min(self._simulators[number] * one.size for number, one in self._segments.items())
         return episodes.groupby([point, "segment", "rank", "env_index"]).tail(math.ceil(self._window / fewest))
 
     def add(
         self, segment: int, rank: int, simulator: int, value: float, info: Mapping[str, float] | None = None
     ) -> None:
-        """Take in an episode and its return."""
+        """Take in an episode.
+
+        Args:
+            segment: The number of its start.
+            rank: Its rank.
+            simulator: Its simulator within the rank.
+            value: Its return.
+            info: Its info values, if they are known.
+        """
         if segment > self._segment:
             self._begin(segment)
         if rank in self._ranks:
@@ -73,7 +81,9 @@ class RunningMeans:
             self._ranks[rank].continue_from(before[rank])
 
     def at(self, time_s: float) -> tuple[list[Mean], bool, bool]:
-        """The means of the return and of each key; whether they are provisional; and whether they are decisive."""
+        """Return the means of the return and of each key, whether they are provisional, and whether they are
+        decisive.
+        """
         # Ranks that were killed leave the mean, and none is awaited that has ended.
         heard = [
             recent

@@ -25,7 +25,7 @@ from gala_analysis.progress import Progress, warn
 from gala_analysis.rank_file import piece_of
 from gala_mpi.runs.lease import LEASE_FILE
 from gala_mpi.runs.private_values import Redactor
-from gala_mpi.runs.reader import TYPES, DamagedError, RunError, lengths_of, read_file
+from gala_mpi.runs.reader import TYPES, DamagedError, RunError, lengths_of, read_metrics_file
 from gala_mpi.runs.run_folder import flat_rank_file, rank_file
 from gala_mpi.runs.segments import NAMED, Segment, segments_of
 from gala_mpi.settings.upgrade import upgrade_settings
@@ -102,26 +102,31 @@ class Run:
                 yield f"{folder}rank-*.h5"
 
     def table(self, name: str, only: Sequence[str] = (), void: bool = False, most: int | None = None) -> pd.DataFrame:
-        """All rows of a table, rank by rank and segment by segment, with the writer's `rank` and the `segment`.
+        """Read all rows of a table, rank by rank and segment by segment, with the writer's `rank` and the `segment`.
 
-        In `neighbours`, whose own column `rank` is the sender, the writer's is `receiver`; in `events`, where it is the
-        rank that an event is about, `writer`. Rows of training that was lost, since a later segment went on from before
-        it, are left out, unless `void` is true.
+        In `neighbours`, whose own column `rank` is the sender, the writer's is `receiver`. In `events`, where it is the
+        rank that an event is about, it is `writer`. All rows of a long run may not fit in memory: use `pieces` or
+        `by_time` then.
 
-        `only` names the columns that are read, `update` among them. With `most`, no more than so many rows of each file
-        are read, at even distances: enough for running sums. All rows of a long run may be more than memory holds: for
-        them there are `pieces` and `by_time`. Raises RunError for a table or column that the schema does not have.
+        Args:
+            name: The table's name.
+            only: The columns to read, `update` among them; by default all.
+            void: Whether to include the rows of training that was lost, since a later segment resumed from before it.
+            most: The greatest number of rows to read of each file, at even distances. That is enough for running sums.
+
+        Raises:
+            RunError: The schema has no such table or column.
         """
         frames = list(itertools.chain.from_iterable(self._streams(name, only, void, most)))
         # An empty one may not know its types.
         return pd.concat([frame for frame in frames if len(frame)] or frames[:1], ignore_index=True)
 
     def pieces(self, name: str, only: Sequence[str] = (), void: bool = False) -> Iterator[pd.DataFrame]:
-        """The same rows in frames of bounded size, each of one rank and segment."""
+        """Iterate over the rows of `table` in frames of bounded size, each of one rank and segment."""
         return itertools.chain.from_iterable(self._streams(name, only, void))
 
     def by_time(self, name: str, only: Sequence[str]) -> Iterator[pd.DataFrame]:
-        """The same rows in frames of bounded size, by their `time_s` over all ranks."""
+        """Iterate over the rows of `table` in frames of bounded size, by their `time_s` over all ranks."""
         streams = self._streams(name, only, together=True)
         held = {number: next(stream, NOTHING) for number, stream in enumerate(streams)}
         while held := {number: piece for number, piece in held.items() if len(piece)}:
@@ -141,23 +146,25 @@ class Run:
             yield pd.concat(ready).sort_values("time_s", kind="stable", ignore_index=True)
 
     def rows(self, name: str) -> int:
-        """How many rows the files have of a table, void ones too; of one that grows, when that was first asked."""
+        """Count the rows of a table in all files, void ones too. A growing table is counted when that is
+        first asked.
+        """
         return self._rows[name]
 
     @cached_property
     def _rows(self) -> Counter[str]:
-        """Of all tables: to open some hundred files takes a second."""
-        found = Counter[str]()
+        """The lengths of all tables, read at once, since opening some hundred files takes a second."""
+        lengths = Counter[str]()
         for path in (path for segment in self.segments for path in segment.files.values()):
-            # What is damaged is told by who reads its rows.
+            # What is damaged is reported when its rows are read.
             with contextlib.suppress(DamagedError):
-                found.update(read_file(path, lengths_of))
-        return found
+                lengths.update(read_metrics_file(path, lengths_of))
+        return lengths
 
     def _streams(
         self, name: str, only: Sequence[str], void: bool = False, most: int | None = None, together: bool = False
     ) -> list[Iterator[pd.DataFrame]]:
-        """The rows of each file in frames, which are held one by one, or one of each file `together`.
+        """Make an iterator of frames for each file. Frames are held one by one, or one of each file `together`.
 
         Files that cannot be read are warned of; the error is raised if none can.
         """
@@ -177,7 +184,7 @@ class Run:
             while begin is not None:
                 try:
                     # Opened anew for each piece: none is held open, however many ranks there are.
-                    frame, begin = read_file(path, partial(read, begin=begin))
+                    frame, begin = read_metrics_file(path, partial(read, begin=begin))
                 except DamagedError as error:
                     errors.append(error)
                     if len(errors) == len(files) and begin == 0:
@@ -198,23 +205,25 @@ class Run:
         return [stream(rank, index) for rank, index in files]
 
     def last_update(self, rank: int, index: int) -> float:
-        """The update after which the rows of a rank in a segment are void: a later one went on from it.
+        """Return the update after which a rank's rows in a segment are void, since a later segment resumed from it.
 
-        Where a rank did not go on with what was its own, all its rows before stay, and updates count anew.
+        Where a rank did not resume from its own checkpoint, all its earlier rows stay, and updates count anew.
         """
         later = (segment.went_on(rank) for segment in self.segments[index + 1 :])
         return min(itertools.takewhile(lambda update: update is not None, later), default=math.inf)
 
     def stays(self, rank: int, index: int, rows: Any) -> Any:
-        """Which rows (n,) of a rank in a segment are not void. A checkpoint may hold a part of the next update."""
+        """Mark the rows (n,) of a rank in a segment that are not void. A checkpoint may hold a part of the
+        next update.
+        """
         last = self.last_update(rank, index)
         later = itertools.takewhile(lambda one: one.went_on(rank) is not None, self.segments[index + 1 :])
         saved_s = min((one.saved_s(rank) for one in later if one.went_on(rank) == last), default=0.0)
-        kept = rows["update"] <= last
-        return kept | ((rows["update"] == last + 1) & (rows["time_s"] <= saved_s)) if saved_s else kept
+        valid = rows["update"] <= last
+        return valid | ((rows["update"] == last + 1) & (rows["time_s"] <= saved_s)) if saved_s else valid
 
     def setting(self, name: str, segment: int | None = None) -> str:
-        """The value of a setting, by its name in the configuration or on the command line. Raises RunError.
+        """Return the value of a setting, by its name in the configuration or on the command line. Raises RunError.
 
         It is that of the last segment, or of the one of this number. The preset is the last that a start has named.
         """
@@ -229,7 +238,7 @@ class Run:
         raise RunError(f"{self.folder}: has no setting {name!r}; expected one such as exchange or learning-rate")
 
     def number(self, name: str, segment: int | None = None) -> float:
-        """The same of a setting that is a number above 0."""
+        """Return the value of a setting that is a number above 0. Raises RunError."""
         value = self.setting(name, segment)
         try:
             if 0 < float(value) < math.inf:
@@ -239,24 +248,29 @@ class Run:
         raise RunError(f"{self.folder}: {name} is {value!r}; expected a number above 0")
 
     def attributes(self, table: str) -> dict[str, Any]:
-        """The attributes of a table; `units` and `meaning` are by column.
+        """Read the attributes of a table; `units` and `meaning` are by column.
 
-        They are those of the last segment that has the table: a later version may have recorded more.
+        They are those of the last segment that has the table, since a later version may have recorded more.
         """
 
         def read(file: h5py.File) -> dict[str, Any]:
-            found = dict(file[table].attrs) if table in file else {}
-            return {**found, **{name: dict(json.loads(found.get(name, "{}"))) for name in ("units", "meaning")}}
+            attributes = dict(file[table].attrs) if table in file else {}
+            return {
+                **attributes,
+                **{name: dict(json.loads(attributes.get(name, "{}"))) for name in ("units", "meaning")},
+            }
 
         for segment in reversed(self.segments):
-            found = read_file(segment.files[min(segment.files)], read)
-            if found["units"]:
+            attributes = read_metrics_file(segment.files[min(segment.files)], read)
+            if attributes["units"]:
                 break
-        return found
+        return attributes
 
 
 def _check_names(table: str, columns: Sequence[str]) -> None:
-    """A misspelt table would pass for damage, and a misspelt column for one that an old file lacks."""
+    """Refuse a misspelt table, which would pass for damage, and a column, which would for one that an old
+    file lacks.
+    """
     if table not in TYPES:
         raise RunError(f"there is no table {table!r}; expected one of {', '.join(TYPES)}")
     known = TYPES[table].names or ()
@@ -266,13 +280,13 @@ def _check_names(table: str, columns: Sequence[str]) -> None:
 
 
 def _sections(config: dict[str, Any]) -> Iterator[Any]:
-    """The stored sections; then those with the settings that an old run lacks."""
+    """Yield the stored sections, and then those with the settings that an old run lacks."""
     yield from config.values()
     yield from upgrade_settings(config, 1).values()
 
 
 def read_run(folder: Path | str) -> Run:
-    """The run in `folder`. Raises RunError if there is none, or one that cannot be read."""
+    """Open the run in `folder`. Raises RunError if there is none, or one that cannot be read."""
     folder = Path(folder)
     run = Run(folder, *without_values(folder, segments_of(folder, warn)))
     if names := list(itertools.islice(run.missing, NAMED + 1)):

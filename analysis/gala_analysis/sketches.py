@@ -10,7 +10,7 @@ import pandas as pd
 from gala_analysis.runs import Run
 from gala_mpi.runs.reader import RunError
 
-# Of a long run so many instants are read, at even distances; fewer if sketches of all of them take more than this.
+# Of a long run this many instants are read, at even distances; fewer if sketches of all of them take more than this.
 INSTANTS = 1000
 MOST_NUMBERS = 2**25
 
@@ -19,7 +19,7 @@ class Sketches:
     """The sketches of all ranks, one rank after another: what is asked of all together needs two rounds over them.
 
     interval_s: between two instants. dimension: numbers of a sketch. length: instants, numbered from 0 on, of which
-    some may be nobody's. Of a long run some are taken, at even distances, so many `together` that follow each other.
+    some may be nobody's. Of a long run some are taken, at even distances, in groups of `together` that follow each other.
     They are those of `table`: sketches, or gradient_sketches.
     """
 
@@ -35,7 +35,7 @@ class Sketches:
         self.length = (instants // self._every + 1) * self._kept
 
     def __iter__(self) -> Iterator[tuple[pd.DataFrame, np.ndarray]]:
-        """Of each rank that has some: a frame by the number of the instant, ascending, and the sketches (n, dimension).
+        """Yield for each rank that has sketches a frame by the number of the instant, and the sketches (n, dimension).
 
         The frame has `rank`, `instant` (of all, also those that are left out), `time_s` and `update`. Raises RunError
         if sketches are not of one length.
@@ -47,7 +47,7 @@ class Sketches:
                 held = []
             instant = np.floor(piece["time_s"] / self.interval_s).astype(np.int64)
             number = instant // self._every * self._kept + instant % self._every
-            # Of a run that goes on there may be more by now.
+            # Of a running run there may be more by now.
             known = (instant % self._every < self._kept) & number.between(0, self.length - 1)
             chosen = piece.assign(instant=instant, number=number)[known]
             # Copies: one that is kept would hold all of the piece.
@@ -60,14 +60,14 @@ class Sketches:
         rows = pd.concat(pieces).drop_duplicates("instant").sort_values("instant")
         lengths = {*map(len, rows["sketch"]), self.dimension}
         if len(lengths) > 1:
-            said = " and ".join(map(str, sorted(lengths)))
-            raise RunError(f"{self._run.folder}: sketches have {said} numbers; expected one length")
+            listed = " and ".join(map(str, sorted(lengths)))
+            raise RunError(f"{self._run.folder}: sketches have {listed} numbers; expected one length")
         about = rows.set_index(rows["number"].to_numpy())[["rank", "instant", "time_s", "update"]]
         return about, np.stack(rows["sketch"].to_list())
 
 
 def sketching(run: Run) -> tuple[float, int]:
-    """The seconds between two sketches, and the numbers of each."""
+    """Return the seconds between two sketches, and the dimension of each."""
     attributes = run.attributes("sketches")
     try:
         interval_s = float(attributes["interval_s"])

@@ -35,22 +35,22 @@ from gala_mpi.units import rounded
 FATES = {"mixed": BLUE, "dropped": YELLOW, "rejected": ORANGE}
 MEASURES = {"staleness": "staleness", "message_age_s": "age"}
 STATISTICS = {"median": 0.5, "p95": 0.95}
-# Of all edges together so many are kept.
+# Of all edges together this many are kept.
 RECORDS = 1_000_000
 
 
 def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """One row an edge, with the columns of the module's docstring but for the group; and records of all edges.
+    """Make a row for each edge, with the columns of the module's docstring except the group; and records of all edges.
 
-    Those are of senders that were not lost: `receiver`, `rank` (the sender), `time_s` and MEASURES. Of a long run they
-    are some at even distances, from which medians and the like are taken; the greatest is that of all. Raises RunError
-    if there are ranks that the run has not.
+    The records are of senders that were not lost: `receiver`, `rank` (the sender), `time_s` and MEASURES. Of a long run
+    they are a sample at even distances, from which medians are taken; the greatest is that of all. Raises RunError if
+    they name a rank that the run does not have.
     """
     size = max(segment.size for segment in run.segments)
     every = max(run.rows("neighbours") // RECORDS, 1)
     edge = ["receiver", "rank"]
     sums = []
-    kept = []
+    samples = []
     for piece in run.pieces("neighbours", ["time_s", "update", "rank", *MEASURES, "lost"]):
         if not piece["rank"].between(0, size - 1).all():
             raise RunError(f"{run.folder}: damaged table neighbours: a sender is not among ranks 0 to {size - 1}")
@@ -59,8 +59,8 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
         between = int(run.number("record_every", next(iter(piece["segment"]), None)))
         # All edges of a rank are recorded at the same updates.
         chosen = present & (piece["update"].to_numpy() % (between * every) < between)
-        kept.append(piece.loc[chosen, [*edge, "time_s", *MEASURES]])
-    sample = pd.concat(kept, ignore_index=True)
+        samples.append(piece.loc[chosen, [*edge, "time_s", *MEASURES]])
+    sample = pd.concat(samples, ignore_index=True)
     whole = pd.concat(sums).groupby(edge)
     table = whole[["records", "lost"]].sum()
     table["lost"] = table["lost"] / table["records"]
@@ -73,16 +73,16 @@ def neighbours(run: Run, name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
         table[f"{measure}_max{unit}"] = whole[column].max()
     table = table.reset_index().rename(columns={"rank": "sender"})
     table.insert(0, "run", name)
-    return table.assign(staleness_unit=unit_of(run)), sample
+    return table.assign(staleness_unit=staleness_unit(run)), sample
 
 
-def unit_of(run: Run) -> str:
-    """What the run's staleness counts: updates, mixes, or both if a resume changed that."""
+def staleness_unit(run: Run) -> str:
+    """Return what the run's staleness counts: updates, mixes, or both if a resume changed that."""
     return " and ".join(dict.fromkeys("mixes" if interleaved(one) else "updates" for one in run.segments))
 
 
 def summed(piece: pd.DataFrame, present: np.ndarray) -> pd.DataFrame:
-    """By edge the number of records, that of lost ones, and the greatest of each measure in the others.
+    """Count each edge's records and those that are lost, and find the greatest of each measure in the others.
 
     pandas would take five times as long, and there may be a billion rows.
     """
@@ -90,21 +90,21 @@ def summed(piece: pd.DataFrame, present: np.ndarray) -> pd.DataFrame:
     records = np.bincount(senders)
     heard = senders[present]
     known = np.flatnonzero(records)
-    found = {"records": records, "lost": records - np.bincount(heard, minlength=len(records))}
+    columns = {"records": records, "lost": records - np.bincount(heard, minlength=len(records))}
     for column in MEASURES:
-        found[column] = np.full(len(records), np.nan)
-        np.fmax.at(found[column], heard, piece[column].to_numpy(float)[present])
-    return pd.DataFrame({name: values[known] for name, values in found.items()}).assign(
+        columns[column] = np.full(len(records), np.nan)
+        np.fmax.at(columns[column], heard, piece[column].to_numpy(float)[present])
+    return pd.DataFrame({name: values[known] for name, values in columns.items()}).assign(
         receiver=piece["receiver"].iloc[: len(known)].to_numpy(), rank=known
     )
 
 
 def fates(run: Run, name: str) -> pd.DataFrame:
-    """One row a rank: what became of the messages that came to it; columns as in the module's docstring."""
+    """Make a row for each rank on what became of the messages to it, with the columns of the module's docstring."""
     columns = [f"messages_{fate}" for fate in FATES]
     updates = run.table("updates", ["update", *columns], most=100)
     ends = updates.groupby(["rank", "segment"])[columns].max()
-    # Counters go on over the segments of a rank, but begin anew where it went on from another's checkpoint.
+    # Counters continue over the segments of a rank, but begin anew where it resumed from another's checkpoint.
     segments = {segment.number: segment for segment in run.segments}
     anew = pd.Series([not segments[number].went_on(rank) for rank, number in ends.index], ends.index, dtype=int)
     counted = ends.groupby(["rank", anew.groupby("rank").cumsum().rename("counter")]).max()
@@ -114,7 +114,15 @@ def fates(run: Run, name: str) -> pd.DataFrame:
 
 
 def heat(figure: Figure, axes: Axes, table: pd.DataFrame, column: str, label: str) -> None:
-    """The graph as a matrix, with a cross where the sender was lost at some time."""
+    """Draw the graph as a matrix, with a cross where the sender was lost at some time.
+
+    Args:
+        figure: The figure, which gets a colour bar.
+        axes: Where to draw.
+        table: A row for each edge.
+        column: The column that gives the colours.
+        label: The colour bar's label.
+    """
     size = int(table[["receiver", "sender"]].to_numpy().max()) + 1
     matrix = np.full((size, size), np.nan)
     matrix[table["receiver"], table["sender"]] = table[column]
@@ -132,7 +140,15 @@ def heat(figure: Figure, axes: Axes, table: pd.DataFrame, column: str, label: st
 
 
 def distribution(axes: Axes, heard: pd.DataFrame, column: str, label: str, stalest: tuple[int, int]) -> None:
-    """The share of records up to a value: of all edges, and of the one whose messages are the oldest."""
+    """Draw the share of records up to a value: of all edges, and of the one whose messages are the oldest.
+
+    Args:
+        axes: Where to draw.
+        heard: The records of all edges.
+        column: The measure to draw.
+        label: Its name on the axis.
+        stalest: The receiver and the sender of that edge.
+    """
     present = heard.dropna(subset=column)
     chosen = (present["receiver"] == stalest[0]) & (present["rank"] == stalest[1])
     one = f"{stalest[1]} to {stalest[0]}, the oldest"
@@ -146,7 +162,7 @@ def distribution(axes: Axes, heard: pd.DataFrame, column: str, label: str, stale
 
 
 def draw_fates(axes: Axes, messages: pd.DataFrame) -> None:
-    """What became of the messages to each rank, as shares of them."""
+    """Draw what became of the messages to each rank, as shares of them."""
     bottom = np.zeros(len(messages))
     total = messages[list(FATES)].sum(axis=1).clip(lower=1)
     for fate, colour in FATES.items():
@@ -159,34 +175,41 @@ def draw_fates(axes: Axes, messages: pd.DataFrame) -> None:
     axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=len(FATES))
 
 
-def draw(found: dict[Given, tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]], path: Path) -> None:
-    """For each run the graph and the distribution, by age and by staleness; below them what became of messages."""
-    with drawing(path, 3 * len(found), 2, (7.5, 9.0 * len(found))) as (figure, axes):
-        for index, (given, (table, heard, messages)) in enumerate(found.items()):
+def draw(by_run: dict[Given, tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]], path: Path) -> None:
+    """Draw for each run the graph and the distribution, by age and by staleness, and what became of the messages."""
+    with drawing(path, 3 * len(by_run), 2, (7.5, 9.0 * len(by_run))) as (figure, axes):
+        for index, (given, (table, heard, messages)) in enumerate(by_run.items()):
             (age, stale), (ages, updates), below = axes[3 * index : 3 * index + 3]
             age.set_title(plain(str(given)), loc="left", fontweight="bold")
             if table.empty:
                 age.text(0.5, 0.5, "no gossip messages were recorded", transform=age.transAxes, ha="center")
                 continue
             heat(figure, age, table.assign(ms=1e3 * table["age_median_s"]), "ms", "median age (ms)")
-            heat(figure, stale, table, "staleness_median", f"median staleness ({unit_of(given.run)})")
+            heat(figure, stale, table, "staleness_median", f"median staleness ({staleness_unit(given.run)})")
             heard = heard.assign(ms=1e3 * heard["message_age_s"])
             edge = oldest(table)
             distribution(ages, heard, "ms", "age of the last mixed message (ms)", edge)
-            distribution(updates, heard, "staleness", f"staleness ({unit_of(given.run)})", edge)
+            distribution(updates, heard, "staleness", f"staleness ({staleness_unit(given.run)})", edge)
             for panel in below:
                 panel.remove()
             draw_fates(figure.add_subplot(axes[0, 0].get_gridspec()[3 * index + 2, :]), messages)
 
 
 def oldest(table: pd.DataFrame) -> tuple[int, int]:
-    """Receiver and sender of the edge whose messages are the oldest."""
+    """Return the receiver and the sender of the edge whose messages are the oldest."""
     row = table.loc[table["age_median_s"].fillna(-np.inf).idxmax()]
     return int(row["receiver"]), int(row["sender"])
 
 
-def tell(name: str, table: pd.DataFrame, heard: pd.DataFrame, messages: pd.DataFrame) -> None:
-    """The findings on one run in words."""
+def print_findings(name: str, table: pd.DataFrame, heard: pd.DataFrame, messages: pd.DataFrame) -> None:
+    """Print the findings on one run.
+
+    Args:
+        name: The run's name.
+        table: A row for each edge.
+        heard: The records of all edges.
+        messages: What `fates` has made.
+    """
     if table.empty:
         say(f"{name}: no gossip messages were recorded")
         return
@@ -204,13 +227,13 @@ def tell(name: str, table: pd.DataFrame, heard: pd.DataFrame, messages: pd.DataF
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("staleness", __doc__).parse_args(arguments)
-    found = {given: (*neighbours(given.run, given.name), fates(given.run, given.name)) for given in read_runs(args)}
+    by_run = {given: (*neighbours(given.run, given.name), fates(given.run, given.name)) for given in read_runs(args)}
     picture, table, of_ranks = outputs(args, "staleness", "ranks")
-    write(table, [given.mark(edges) for given, (edges, _, _) in found.items()])
-    write(of_ranks, [given.mark(messages) for given, (_, _, messages) in found.items()])
-    draw(found, picture)
-    for given, tables in found.items():
-        tell(str(given), *tables)
+    write(table, [given.mark(edges) for given, (edges, _, _) in by_run.items()])
+    write(of_ranks, [given.mark(messages) for given, (_, _, messages) in by_run.items()])
+    draw(by_run, picture)
+    for given, tables in by_run.items():
+        print_findings(str(given), *tables)
     say(picture, table, of_ranks)

@@ -30,7 +30,7 @@ class Count(NamedTuple):
 
 
 def step_counts(run: Run, most: int) -> pd.DataFrame:
-    """`rank`, `segment` and the fields of Count, ascending in each file, from at most `most` of its rows of `updates`.
+    """List `rank`, `segment` and the fields of Count, ascending in each file, from `most` rows of `updates` at most.
 
     Work that a resume discarded is included. A rank of which no progress is known has no rows.
     """
@@ -50,7 +50,9 @@ def step_counts(run: Run, most: int) -> pd.DataFrame:
             first, last = (start, start) if rows is None else (Count(*rows.iloc[0]), Count(*rows.iloc[-1]))
             ends = [Count(*episodes[key].iloc[-1])] if key in episodes else []
             if key in exits:
-                ends += _exit(run, segment, start, max([last, *ends]), exits[key].time_s, exits[key].update)
+                ends += _exit(
+                    run, segment, start, max([last, *ends]), time_s=exits[key].time_s, update=exits[key].update
+                )
             tail = [end for end in ends if _follows(last, end)][-1:]
             if rows is not None or tail:
                 head = [start] if rows is None or _follows(start, first) else []
@@ -61,7 +63,7 @@ def step_counts(run: Run, most: int) -> pd.DataFrame:
 
 
 def within_updates(run: Run, most: int, void: bool = False) -> pd.DataFrame:
-    """The rows of `progress` that found new steps of an update under way; their `update` has the fraction."""
+    """Select the rows of `progress` with new steps of an update under way. Their `update` has the fraction."""
     rows = run.table("progress", [*Count._fields, "share"], void=void, most=most)
     rows = rows[(rows["share"] > 0) & (rows["share"] < 1)].drop_duplicates(["rank", "segment", "agent_steps"])
     return rows.assign(update=rows["update"] - 1 + rows["share"]).drop(columns="share")
@@ -80,8 +82,8 @@ def _follows(earlier: Count, later: Count) -> bool:
     return all(before < after < math.inf for before, after in zip(earlier, later, strict=True))
 
 
-def _exit(run: Run, segment: Segment, start: Count, known: Count, time_s: float, update: float) -> Iterator[Count]:
-    """The counters at an exit, which logs no steps, unless the latest `known` ones are of the same update."""
+def _exit(run: Run, segment: Segment, start: Count, known: Count, *, time_s: float, update: float) -> Iterator[Count]:
+    """Estimate the counters at an exit, which logs no steps, unless the latest `known` ones are of the same update."""
     more = update - known.update
     done = known.update - start.update
     if more <= 0:

@@ -46,7 +46,14 @@ UNDATED = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}
 def drawing(
     path: Path, rows: int = 1, columns: int = 1, size: tuple[float, float] = (7.5, 4.5), **how: Any
 ) -> Iterator[tuple[Figure, np.ndarray]]:
-    """A figure of `size` inches and its axes (rows, columns), written to `path` when the block ends."""
+    """Yield a figure and its axes (rows, columns), and write it when the block ends.
+
+    Args:
+        path: The file to write.
+        rows: The rows of panels.
+        columns: The columns of panels.
+        size: The width and height in inches.
+    """
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=size, layout="constrained")
         yield figure, figure.subplots(rows, columns, squeeze=False, **how)
@@ -54,17 +61,17 @@ def drawing(
 
 
 def look(index: int) -> dict[str, Any]:
-    """The colour and the line of the one of that number among several."""
+    """Return the colour and the line for the curve of this number."""
     return {"color": COLOURS[index % len(COLOURS)], "linestyle": LINES[index % len(LINES)]}
 
 
 def fill(colour: str) -> dict[str, Any]:
-    """The look of an area or a bar: in grey its hatch tells it from others."""
+    """Return the look of an area or a bar, whose hatch sets it apart in grey."""
     return {"facecolor": colour, "hatch": HATCHES[colour], "edgecolor": "white", "linewidth": 0.4}
 
 
 def clock(last_s: float) -> tuple[float, str]:
-    """By what to divide seconds for an axis that ends at `last_s`, and its label."""
+    """Return by what to divide seconds for an axis that ends at `last_s`, and its label."""
     for unit_s, name in ((3600.0, "hours"), (60.0, "minutes")):
         if last_s > 3 * unit_s:
             return unit_s, f"time ({name})"
@@ -72,7 +79,7 @@ def clock(last_s: float) -> tuple[float, str]:
 
 
 def scale(greatest: float) -> tuple[float, str]:
-    """By what to divide counts for an axis that ends at `greatest`, and the word for it."""
+    """Return by what to divide counts for an axis that ends at `greatest`, and the word for it."""
     for unit, name in ((1e6, " (millions)"), (1e3, " (thousands)")):
         if greatest > 3 * unit:
             return unit, name
@@ -80,5 +87,5 @@ def scale(greatest: float) -> tuple[float, str]:
 
 
 def plain(text: str) -> str:
-    """A text as it is, for a drawing, where $ would begin a formula and _ hide a line from the legend."""
+    """Escape a text for a drawing, where $ would begin a formula and _ hide a line from the legend."""
     return ("./" if text.startswith("_") else "") + text.replace("$", r"\$")

@@ -25,7 +25,7 @@ WRITER = np.dtype([("rank", "<i4"), ("segment", "<i4")])
 
 
 def to_csv(run: Run, folder: Path) -> list[Path]:
-    """A CSV file for each table; the vectors of `sketches`, of a thousand numbers each, are left out."""
+    """Write a CSV file for each table. The vectors of `sketches`, of a thousand numbers each, are left out."""
     paths = []
     for table in tables_of(run):
         columns = [column for column in table.columns if column != "sketch"]
@@ -38,7 +38,7 @@ def to_csv(run: Run, folder: Path) -> list[Path]:
 
 
 def to_parquet(run: Run, folder: Path) -> list[Path]:
-    """A Parquet file for each table."""
+    """Write a Parquet file for each table."""
     import pyarrow
     from pyarrow import parquet
 
@@ -63,7 +63,7 @@ def to_parquet(run: Run, folder: Path) -> list[Path]:
 
 
 def to_hdf5(run: Run, folder: Path) -> list[Path]:
-    """One HDF5 file without rows of its own: its tables show those of all ranks' files, wherever both are moved.
+    """Write one HDF5 file without rows of its own: its tables show those of all ranks' files, wherever both are moved.
 
     The table `written_by/NAME` has the rank and the segment of each row of NAME. What cannot be read is NaN, or -1.
     """
@@ -96,7 +96,9 @@ def to_hdf5(run: Run, folder: Path) -> list[Path]:
 
 
 def _of_all(table: JoinedTable) -> np.dtype:
-    """A row with the columns that all files have: of others HDF5 would show zeros where there are none."""
+    """Return the row type with the columns that all files have. Of others HDF5 would show zeros where there
+    are none.
+    """
     names = table.row.names or ()
     common = [name for name in names if all(name in (part.row.names or ()) for part in table.parts if part.rows)]
     if left_out := [name for name in names if name not in common]:
@@ -105,7 +107,7 @@ def _of_all(table: JoinedTable) -> np.dtype:
 
 
 def _nothing(row: np.dtype) -> np.ndarray:
-    """A row that no rank writes."""
+    """Make a row that no rank writes."""
     nothing = np.zeros((), row)
     for name in row.names or ():
         kind = row[name].base.kind
@@ -116,7 +118,7 @@ def _nothing(row: np.dtype) -> np.ndarray:
 
 @contextlib.contextmanager
 def _written(folder: Path, name: str) -> Iterator[tuple[Path, Path]]:
-    """The path of a file, and another to write it at: it has its name once it is whole."""
+    """Yield the path of a file, and another to write it at. The file gets its name once it is whole."""
     path = output(folder, name)
     scratch = output(folder, f"{name}.tmp")
     try:

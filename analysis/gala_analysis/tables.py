@@ -16,7 +16,7 @@ import pandas as pd
 
 from gala_analysis.progress import warn
 from gala_analysis.runs import WRITERS, Run
-from gala_mpi.runs.reader import TYPES, DamagedError, StoredTable, predates, read_file
+from gala_mpi.runs.reader import TYPES, DamagedError, StoredTable, predates, read_metrics_file
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class JoinedTable:
 
     @property
     def _last(self) -> TablePart:
-        """Of the last segment: later ones may have more columns."""
+        """The part of the last segment, which may have more columns than earlier ones."""
         return max(self.parts, key=lambda part: part.segment)
 
     @property
@@ -51,35 +51,35 @@ class JoinedTable:
 
     @property
     def attributes(self) -> dict[str, Any]:
-        """Those that its files have."""
-        return read_file(self._last.path, lambda file: dict(file[self.name].attrs))
+        """The attributes that the table has in its files."""
+        return read_metrics_file(self._last.path, lambda file: dict(file[self.name].attrs))
 
     @property
     def columns(self) -> list[str]:
-        """Whose a row is, then the columns of its own."""
+        """The columns that say whose a row is, and then the table's own."""
         return [WRITERS.get(self.name, "rank"), "segment", *(self.row.names or ())]
 
     def pieces(self) -> Iterator[pd.DataFrame]:
-        """All rows that are not void, in frames with these columns, each of one part.
+        """Iterate over all rows that are not void, in frames with these columns, each of one part.
 
-        None is empty: without rows texts and vectors have no type.
+        No frame is empty, since without rows texts and vectors have no type.
         """
         return (piece.reindex(columns=self.columns) for piece in self.run.pieces(self.name) if len(piece))
 
     def read(self, part: TablePart, rows: slice) -> np.ndarray:
-        """Rows of a part."""
-        return read_file(part.path, lambda file: file[self.name][rows])
+        """Read rows of a part."""
+        return read_metrics_file(part.path, lambda file: file[self.name][rows])
 
 
 def tables_of(run: Run) -> Iterator[JoinedTable]:
-    """The tables that the run has. Files that cannot be read are warned of."""
+    """Yield the tables that the run has. Files that cannot be read are warned of."""
     ranks = sorted({rank for segment in run.segments for rank in segment.files})
     files = [(rank, index) for rank in ranks for index, one in enumerate(run.segments) if rank in one.files]
     for name in TYPES:
         parts = []
         for rank, index in files:
             try:
-                parts += read_file(run.segments[index].files[rank], partial(_part, run, name, rank, index))
+                parts += read_metrics_file(run.segments[index].files[rank], partial(_part, run, name, rank, index))
             except DamagedError as error:
                 warn(str(error))
         if parts:
@@ -87,7 +87,7 @@ def tables_of(run: Run) -> Iterator[JoinedTable]:
 
 
 def _part(run: Run, name: str, rank: int, index: int, file: h5py.File) -> list[TablePart]:
-    """The part of a table that is in a file; none of one that came after it was written."""
+    """Find the part of a table that is in a file; none if the file is older than the table."""
     if predates(file, name):
         return []
     rows = StoredTable(file, name)

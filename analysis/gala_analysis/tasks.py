@@ -10,18 +10,18 @@ from gala_mpi.runs.comparable import VARIATIONS, task_settings
 
 
 def tasks_of(runs: Sequence[Given]) -> list[str]:
-    """The task of each run: its environment's id, and the settings in which runs of that id differ.
+    """Name the task of each run: its environment's id, and the settings in which runs of that id differ.
 
     An id is split only if each part has groups to compare, and several runs in one of them: an argument may be no more
     than a run's own folder or seed. Otherwise its runs are one task, with a warning.
     """
-    found = {given: given.run.env_id for given in runs}
-    for variants in _variants(runs):
-        if all(len(own) > len({given.group for given in own}) > 1 for own in variants.values()):
-            found |= {given: task for task, own in variants.items() for given in own}
+    names = {given: given.run.env_id for given in runs}
+    for by_task in _differing_tasks(runs):
+        if all(len(own) > len({given.group for given in own}) > 1 for own in by_task.values()):
+            names |= {given: task for task, own in by_task.items() for given in own}
         else:
-            _warn(variants)
-    return list(found.values())
+            _warn(by_task)
+    return list(names.values())
 
 
 def warn_of_mixed_tasks(runs: Sequence[Given]) -> None:
@@ -29,37 +29,37 @@ def warn_of_mixed_tasks(runs: Sequence[Given]) -> None:
     groups: dict[str, dict[str, list[Given]]] = {}
     for given in runs:
         groups.setdefault(given.group, {}).setdefault(given.run.env_id, []).append(given)
-    for variants in (*(ids for ids in groups.values() if len(ids) > 1), *_variants(runs)):
-        _warn(variants)
+    for by_task in (*(ids for ids in groups.values() if len(ids) > 1), *_differing_tasks(runs)):
+        _warn(by_task)
 
 
-def _warn(variants: dict[str, list[Given]]) -> None:
-    one, other, *_ = (f"{own[0].name} has {task!r}" for task, own in variants.items())
+def _warn(by_task: dict[str, list[Given]]) -> None:
+    one, other, *_ = (f"{own[0].name} has {task!r}" for task, own in by_task.items())
     warn(f"{one}, but {other}; they count as one task, so if the difference matters, list them separately")
 
 
-def _variants(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:
-    """For each id whose runs differ: those runs by their task."""
+def _differing_tasks(runs: Sequence[Given]) -> Iterator[dict[str, list[Given]]]:
+    """Yield, for each id whose runs differ, those runs by their task."""
     for env in dict.fromkeys(given.run.env_id for given in runs):
         of = {given: _settings(given) for given in runs if given.run.env_id == env}
         names = (*task_settings(env), *VARIATIONS)
         differing = [name for name in names if len({own.get(name) for own in of.values()}) > 1]
-        variants: dict[str, list[Given]] = {}
+        by_task: dict[str, list[Given]] = {}
         for given, own in of.items():
             flags = [f"--{name.replace('_', '-')} {own[name]}" for name in differing if own[name]]
-            variants.setdefault(" ".join([env, *flags]), []).append(given)
-        if len(variants) > 1:
-            yield variants
+            by_task.setdefault(" ".join([env, *flags]), []).append(given)
+        if len(by_task) > 1:
+            yield by_task
 
 
 def _settings(given: Given) -> dict[str, str]:
-    """As text, without the one that runs are grouped by."""
+    """Return the task's settings as text, without the one that runs are grouped by."""
     stored = given.run.config.get("environment")
     values = stored if isinstance(stored, dict) else {}
-    found = {}
+    texts = {}
     for name in {*task_settings(given.run.env_id), *VARIATIONS} - {given.by.lstrip("-").replace("-", "_")}:
         # An earlier release has stored nothing where a later one stores false.
         value = None if values.get(name) is False else values.get(name)
         words = [str(one) for one in (value if isinstance(value, list | tuple) else [value]) if one is not None]
-        found[name] = " ".join(sorted(words, key=lambda one: one.partition("=")[0]) if name == "env_kwargs" else words)
-    return found
+        texts[name] = " ".join(sorted(words, key=lambda one: one.partition("=")[0]) if name == "env_kwargs" else words)
+    return texts

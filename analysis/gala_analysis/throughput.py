@@ -42,14 +42,14 @@ OWN = [part for part in PARTS if part != "exchange"]
 SUMS = ["seconds", "agent_steps", "updates", *PARTS]
 STRAGGLES = 1.25
 MANY = 32
-# Of a long run so many records of each rank are read, at even distances: all are running sums.
+# Of a long run this many records of each rank are read, at even distances: all are running sums.
 RECORDS = 2000
 
 
 def intervals(run: Run, number: int, name: str) -> pd.DataFrame:
-    """The run's time in equal intervals, a row for each and rank; columns as in the module's docstring but for `group`.
+    """Divide the run's time into equal intervals, with a row for each interval and rank.
 
-    Between two records a rank is taken to go on evenly.
+    The columns are those of the module's docstring except `group`. Between two records a rank is taken to work evenly.
     """
     most = max(RECORDS, 10 * number)
     steps = until_the_next_start(run, step_counts(run, most))
@@ -72,7 +72,7 @@ def intervals(run: Run, number: int, name: str) -> pd.DataFrame:
 
 
 def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[str, np.ndarray]:
-    """The running sum of each part at the updates of one file's `rows`; 0 if the file has no `profile`.
+    """Compute the running sum of each part at the updates of one file's `rows`; 0 if the file has no `profile`.
 
     Before its first row and after its last, an update is taken to cost what the recorded ones did on average.
     """
@@ -95,12 +95,12 @@ def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[s
 
 
 def profiled(data: pd.DataFrame) -> pd.DataFrame:
-    """The rows of `intervals` for which the parts of an update are known."""
+    """Select the rows of `intervals` for which the parts of an update are known."""
     return data[(data["updates"] > 0) & (data[[*PARTS]].sum(axis=1) > 0)]
 
 
 def growth(rows: pd.DataFrame, column: str, edges_s: np.ndarray) -> np.ndarray:
-    """How much a sum has grown between these instants, by the records of a rank in a segment.
+    """Compute how much a sum has grown between these instants, by the records of a rank in a segment.
 
     Outside of them all sums stand still, that of the seconds too.
     """
@@ -108,7 +108,7 @@ def growth(rows: pd.DataFrame, column: str, edges_s: np.ndarray) -> np.ndarray:
 
 
 def speeds(run: Run, edges_s: np.ndarray) -> np.ndarray:
-    """Steps per second of all ranks together between these instants; NaN where no progress is known."""
+    """Compute the steps per second of all ranks together between these instants; NaN where no progress is known."""
     rows = until_the_next_start(run, step_counts(run, RECORDS))
     longest = np.zeros(len(edges_s) - 1)
     steps = np.zeros(len(edges_s) - 1)
@@ -122,7 +122,7 @@ def speeds(run: Run, edges_s: np.ndarray) -> np.ndarray:
 
 
 def until_the_next_start(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
-    """Rows of the time before a later start went on, void ones too: that work was done.
+    """Select the rows from before a later start began, void ones too, since that work was done.
 
     Ranks write their checkpoints one after the other. So when all were killed, some lost more of it than others.
     """
@@ -131,24 +131,26 @@ def until_the_next_start(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
     for segment in reversed(run.segments):
         until_s[segment.number] = next_s
         next_s = min(next_s, segment.begin_s) if segment.resumed else next_s
-    kept = []
+    parts = []
     for (_, number), own in rows.groupby(["rank", "segment"]):
         time_s = own["time_s"].clip(upper=until_s[number])
         counts = {name: np.interp(time_s, own["time_s"], own[name]) for name in ("update", "agent_steps")}
-        kept.append(own.assign(time_s=time_s, **counts).drop_duplicates("time_s"))
-    return pd.concat(kept or [rows])
+        parts.append(own.assign(time_s=time_s, **counts).drop_duplicates("time_s"))
+    return pd.concat(parts or [rows])
 
 
 def in_all(data: pd.DataFrame) -> pd.DataFrame:
-    """One row an interval: `begin_s`, `steps_per_s` of all ranks, and the milliseconds of each part of an update."""
-    found = data.groupby("begin_s").agg({"seconds": "max", **dict.fromkeys(SUMS[1:], "sum")})
-    steps_per_s = found["agent_steps"] / found["seconds"]
-    updates = profiled(data).groupby("begin_s")["updates"].sum().reindex(found.index)
-    return found[[*PARTS]].mul(1e3 / updates, axis=0).assign(steps_per_s=steps_per_s).reset_index()
+    """Make a row for each interval: `begin_s`, `steps_per_s` of all ranks, and the milliseconds of each part of an
+    update.
+    """
+    totals = data.groupby("begin_s").agg({"seconds": "max", **dict.fromkeys(SUMS[1:], "sum")})
+    steps_per_s = totals["agent_steps"] / totals["seconds"]
+    updates = profiled(data).groupby("begin_s")["updates"].sum().reindex(totals.index)
+    return totals[[*PARTS]].mul(1e3 / updates, axis=0).assign(steps_per_s=steps_per_s).reset_index()
 
 
 def stragglers(data: pd.DataFrame) -> dict[int, str]:
-    """Ranks that are slow, each with what is slow, in words.
+    """Find the slow ranks, each with what is slow, in words.
 
     Each interval has a usual time: the median of the other ranks. A later start may have others, and be faster.
     """
@@ -156,7 +158,7 @@ def stragglers(data: pd.DataFrame) -> dict[int, str]:
     times = data[OWN].assign(all=data[OWN].sum(axis=1)).div(data["updates"], axis=0)
     of_all = times.groupby(level=0).median()
     places = data.groupby("rank").indices
-    found = {}
+    reasons = {}
     for rank, own in places.items():
         # Of many ranks one more or less changes no median.
         usual = of_all if len(places) > MANY else times[data["rank"] != rank].groupby(level=0).median()
@@ -166,25 +168,32 @@ def stragglers(data: pd.DataFrame) -> dict[int, str]:
         took, others = (one.loc[both].mul(updates[both], axis=0).sum() for one in (mine, usual))
         if took["all"] > STRAGGLES * others["all"]:
             ratio = f"its updates take {took['all'] / others['all']:.1f} times as long as the others'"
-            found[int(rank)] = f"{ratio}; {where((took - others)[OWN] / updates[both].sum())}"
-    return found
+            reasons[int(rank)] = f"{ratio}; {where((took - others)[OWN] / updates[both].sum())}"
+    return reasons
 
 
 def where(more: pd.Series) -> str:
-    """Which part of an update has most of the seconds that it takes `more`, if one has."""
+    """Name the part of an update that has most of the seconds that it takes `more`, if one has."""
     if more.max() > more.clip(lower=0).sum() / 2:
         return f"most of that is {more.idxmax()}, {rounded(1e3 * more.max())} ms more"
     return f"{rounded(1e3 * more.sum())} ms more, across all phases, which suggests a shared core"
 
 
 def speed(data: pd.DataFrame) -> float:
-    """Steps per second of all ranks together, over all intervals."""
+    """Compute the steps per second of all ranks together, over all intervals."""
     seconds = data.groupby("begin_s")["seconds"].max().sum()
     return float(data["agent_steps"].sum() / seconds) if seconds else np.nan
 
 
 def draw_speed(axes: Axes, data: pd.DataFrame, slow: dict[int, str], unit_s: float) -> None:
-    """Steps per second of each rank, with the names of those that are slow."""
+    """Draw the steps per second of each rank, with the names of those that are slow.
+
+    Args:
+        axes: Where to draw.
+        data: The run's `intervals`.
+        slow: Its `stragglers`.
+        unit_s: The unit of the axis of time.
+    """
     for rank, rows in data.groupby("rank"):
         colour = ORANGE if rank in slow else GREY
         speed = rows["agent_steps"] / rows["seconds"]
@@ -196,7 +205,7 @@ def draw_speed(axes: Axes, data: pd.DataFrame, slow: dict[int, str], unit_s: flo
 
 
 def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
-    """A column for each run: all ranks, each rank, and the time of an update."""
+    """Draw a column for each run: all ranks, each rank, and the time of an update."""
     size = (max(7.5, 3.2 * len(tables)), 7.5)
     with drawing(path, 3, len(tables), size, sharex="col", sharey="row") as (figure, axes):
         for column, (given, data) in enumerate(tables.items()):
@@ -220,7 +229,7 @@ def draw(tables: dict[Given, pd.DataFrame], path: Path) -> None:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     parser = options("throughput", __doc__)
     parser.add_argument("--intervals", type=count, default=40, help="number of time intervals (default 40)")
     args = parser.parse_args(arguments)

@@ -16,7 +16,7 @@ import pandas as pd
 
 from gala_analysis.curves import curves
 from gala_analysis.runs import Run
-from gala_mpi.runs.reader import read_file
+from gala_mpi.runs.reader import read_metrics_file
 
 PROJECT = "gala-mpi"
 # The most that MLflow takes at once.
@@ -25,7 +25,7 @@ PARAMETERS = 100
 
 
 def to_tensorboard(run: Run, folder: Path) -> list[str]:
-    """Event files of all ranks together, and of each."""
+    """Write event files of all ranks together, and of each."""
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -44,7 +44,7 @@ def to_tensorboard(run: Run, folder: Path) -> list[str]:
 
 
 def to_wandb(run: Run, folder: Path) -> list[str]:
-    """A run of Weights & Biases with the curves of all ranks together. Its variables may name a project, and a mode."""
+    """Log the curves of all ranks together to Weights & Biases, whose variables may name a project and a mode."""
     import wandb
 
     _, table = next(curves(run))
@@ -68,7 +68,7 @@ def to_wandb(run: Run, folder: Path) -> list[str]:
 
 
 def to_mlflow(run: Run, folder: Path) -> list[str]:
-    """A run of MLflow with the curves of all ranks together, in a database of the folder or where its variables say."""
+    """Log the curves of all ranks together to MLflow, in a database of the folder or where its variables say."""
     from mlflow import MlflowClient
     from mlflow.entities import Metric, Param
 
@@ -100,8 +100,8 @@ def to_mlflow(run: Run, folder: Path) -> list[str]:
 
 
 def mlflow_name(tag: str) -> str:
-    """The tag with `_HEX_` for each character that MLflow refuses: it takes plain relative paths only."""
-    return re.sub(r"[^\w ./-]|(?<=/)[./]|/$", lambda found: f"_{ord(found[0]):x}_", tag)
+    """Put `_HEX_` for each character of a tag that MLflow refuses: it takes plain relative paths only."""
+    return re.sub(r"[^\w ./-]|(?<=/)[./]|/$", lambda match: f"_{ord(match[0]):x}_", tag)
 
 
 def _name(run: Run) -> str:
@@ -109,13 +109,13 @@ def _name(run: Run) -> str:
 
 
 def _began_s(run: Run) -> float:
-    """When the run began, in Unix seconds."""
+    """Return when the run began, in Unix seconds."""
     files = run.segments[0].files
-    return read_file(files[min(files)], lambda file: float(file.attrs["t0"]))
+    return read_metrics_file(files[min(files)], lambda file: float(file.attrs["t0"]))
 
 
 def _points(table: pd.DataFrame) -> Iterator[tuple[float, int, dict[str, float]]]:
-    """The time, the steps, and the curves that have a value, of each point."""
+    """Yield for each point the time, the steps, and the curves that have a value."""
     values = table.drop(columns=["time_s", "agent_steps"]).to_dict("records")
     for time_s, steps, row in zip(table["time_s"], table["agent_steps"], values, strict=True):
         yield time_s, steps, {tag: value for tag, value in row.items() if value == value}

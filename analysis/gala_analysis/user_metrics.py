@@ -32,24 +32,24 @@ PANELS = 36
 
 
 def points(run: Run, window: int) -> pd.DataFrame:
-    """COLUMNS of all metrics, each in the order of time. Only evaluations know their `total_steps`."""
+    """List the COLUMNS of all metrics, each in the order of time. Only evaluations know their `total_steps`."""
     frames = []
     for table in filter(run.rows, MEANINGS):
         if table == "episode_info":
-            found = list(_moving_means(run, window))
+            parts = list(_moving_means(run, window))
         elif table == "scalars":
-            found = list(_interval_means(run))
+            parts = list(_interval_means(run))
         elif table == "evaluations":
-            found = [run.table(table).rename(columns={"mean_return": "value"}).assign(name="mean_return")]
+            parts = [run.table(table).rename(columns={"mean_return": "value"}).assign(name="mean_return")]
         else:
-            found = [run.table(table)]
-        for rows in filter(len, map(finite, found)):
+            parts = [run.table(table)]
+        for rows in filter(len, map(finite, parts)):
             frames.append(rows.sort_values(["name", "time_s"]).assign(table=table).reindex(columns=COLUMNS))
     return pd.concat(frames, ignore_index=True) if frames else pd.DataFrame(columns=COLUMNS)
 
 
 def finite(rows: pd.DataFrame) -> pd.DataFrame:
-    """The rows whose `value` is finite."""
+    """Select the rows whose `value` is finite."""
     return rows[np.isfinite(rows["value"].astype(float))]
 
 
@@ -59,7 +59,7 @@ def _interval_s(run: Run, table: str) -> float:
 
 
 def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
-    """Each key's mean as in the progress line, at the end of each interval."""
+    """Yield each key's mean as in the progress line, at the end of each interval."""
     episodes = _last_episodes(run, window)
     infos = defaultdict[tuple[int, int, int], dict[str, float]](dict)
     if episodes.empty:
@@ -82,21 +82,21 @@ def _moving_means(run: Run, window: int) -> Iterator[pd.DataFrame]:
 
 
 def _last_episodes(run: Run, window: int) -> pd.DataFrame:
-    """Those that are in a mean at the end of their `interval`, by time; `episode` is the number in their file."""
+    """Select the episodes that are in a mean at the end of their `interval`; `episode` is the number in their file."""
     width_s = _interval_s(run, "episodes")
     running = RunningMeans(run, window)
-    seen = Counter[object]()
-    kept = []
+    counts = Counter[object]()
+    parts = []
     for piece in filter(len, run.pieces("episodes", ["time_s", "update", "env_index"])):
         file = piece["segment"].iat[0], piece["rank"].iat[0]
-        marked = piece.assign(episode=seen[file] + np.arange(len(piece)), interval=piece["time_s"] // width_s)
-        seen[file] += len(piece)
-        kept.append(running.needed(marked, "interval"))
-    return pd.concat(kept).sort_values("time_s", kind="stable") if kept else pd.DataFrame()
+        marked = piece.assign(episode=counts[file] + np.arange(len(piece)), interval=piece["time_s"] // width_s)
+        counts[file] += len(piece)
+        parts.append(running.needed(marked, "interval"))
+    return pd.concat(parts).sort_values("time_s", kind="stable") if parts else pd.DataFrame()
 
 
 def _interval_means(run: Run) -> Iterator[pd.DataFrame]:
-    """For each scalar the mean of the values that any rank recorded in an interval."""
+    """Average, for each scalar, the values that any rank recorded in an interval."""
     width_s = _interval_s(run, "scalars")
     keys = ["name", "interval"]
     sums = [
@@ -109,13 +109,22 @@ def _interval_means(run: Run) -> Iterator[pd.DataFrame]:
 
 
 def by_metric(found: pd.DataFrame) -> dict[tuple[str, str], pd.DataFrame]:
-    """The points by table and name."""
+    """Group the points by table and name."""
     return dict(iter(found.groupby(["table", "name"], sort=False)))
 
 
-def draw(runs: list[tuple[str, pd.DataFrame]], along: str, unit: float, label: str, window: int, path: Path) -> None:
-    """A panel for each of the first PANELS metrics, with a line for each run. Runs of one label look alike."""
-    curves = [(name, by_metric(found)) for name, found in runs]
+def draw(runs: list[tuple[str, pd.DataFrame]], along: str, unit: float, label: str, *, window: int, path: Path) -> None:
+    """Draw a panel for each of the first PANELS metrics, with a line for each run.
+
+    Args:
+        runs: The label and the points of each run. Runs of one label look alike.
+        along: The column of the horizontal axis.
+        unit: By what to divide that column.
+        label: The label of that axis.
+        window: The number of episodes in a mean.
+        path: The file to write.
+    """
+    curves = [(name, by_metric(table)) for name, table in runs]
     labels = list(dict(runs))
     keys = list(dict.fromkeys(key for _, metrics in curves for key in metrics))[:PANELS]
     columns = min(len(keys), 2)

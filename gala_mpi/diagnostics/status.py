@@ -27,7 +27,7 @@ HELP = """Show whether runs are running, or how they ended: gala-mpi status runs
 Exit code: that of the run, as `gala-mpi train` gave it; 75 also for a run that was killed, 6 for one that is running,
 2 for a folder without a run. With several runs: the highest."""
 RUN = "RUN"
-# Of runs that have noted no end, so many are watched at once.
+# Of runs that have noted no end, this many are watched at once.
 AT_ONCE = 64
 
 
@@ -73,7 +73,7 @@ def run(options: StatusOptions) -> int:
 
 
 def status_of(folder: Path) -> Status:
-    """How the run in a folder stands. Takes some seconds if it has noted no end. Raises UsageError."""
+    """Find out how the run in a folder stands. It takes some seconds if that has noted no end. Raises UsageError."""
     with reaching(RUN, folder):
         if not (folder / RUN_FILE).exists() and any(folder.glob(f"*/{RUN_FILE}")):
             raise ConfigError.because(RUN, f"{folder} is a folder of runs; name them: {shlex.quote(str(folder))}/*/")
@@ -100,37 +100,37 @@ def status_of(folder: Path) -> Status:
 
 
 def _status_or_error(folder: Path) -> Status | UsageError:
-    """Among several there may be what is no run: a picture of them, say."""
+    """Return the error of a path that is no run, such as a picture among several runs."""
     try:
         return status_of(folder)
     except UsageError as error:
         return error
 
 
-def _line(one: Status | UsageError, options: StatusOptions) -> str:
-    if isinstance(one, UsageError):
-        return json.dumps({"error": str(one)}) if options.json else str(one)
+def _line(status: Status | UsageError, options: StatusOptions) -> str:
+    if isinstance(status, UsageError):
+        return json.dumps({"error": str(status)}) if options.json else str(status)
     if options.only:
-        return " ".join(str(getattr(one, name)) for name in options.only)
+        return " ".join(str(getattr(status, name)) for name in options.only)
     if options.json:
-        return json.dumps(dataclasses.asdict(one))
-    starts = "1 start" if one.segment == 0 else f"{one.segment + 1:,} starts"
-    steps = steps_of_budget(one.steps, one.total_steps)
-    if one.code == EXIT_HELD:
-        return f"{one.run}: {one.state}, {steps}, {starts}; running: see gala-mpi watch"
-    return f"{one.run}: {one.state}, {steps}, {starts} (exit code {one.code}){_onward(one)}"
+        return json.dumps(dataclasses.asdict(status))
+    starts = "1 start" if status.segment == 0 else f"{status.segment + 1:,} starts"
+    steps = steps_of_budget(status.steps, status.total_steps)
+    if status.code == EXIT_HELD:
+        return f"{status.run}: {status.state}, {steps}, {starts}; running: see gala-mpi watch"
+    return f"{status.run}: {status.state}, {steps}, {starts} (exit code {status.code}){_onward(status)}"
 
 
-def _onward(one: Status) -> str:
-    """What to do next, if anything."""
-    early = one.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and one.steps < one.total_steps
-    if not early and one.code != EXIT_STOPPED:
+def _onward(status: Status) -> str:
+    """Say what to do next, if anything."""
+    early = status.code in (EXIT_OK, EXIT_LOST, EXIT_DIVERGED) and status.steps < status.total_steps
+    if not early and status.code != EXIT_STOPPED:
         return ""
-    config = saved_config(Path(one.run), RUN)
+    config = saved_config(Path(status.run), RUN)
     unspent = "; the budget is not spent" * early
     has_target = config is not None and config.run.stop_at_return is not None
-    if early and has_target and one.state not in AT_TIME_LIMIT.values():
+    if early and has_target and status.state not in AT_TIME_LIMIT.values():
         return f"{unspent}, and the run has --stop-at-return"
     # A module is imported only if the command line names it.
     named = "" if config is None else "".join(f" {option} {shlex.quote(value)}" for option, value in config.code)
-    return f"{unspent}; continue with --resume {shlex.quote(one.run)}{named}"
+    return f"{unspent}; continue with --resume {shlex.quote(status.run)}{named}"

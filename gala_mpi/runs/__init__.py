@@ -1,5 +1,6 @@
-"""What a run leaves on disk: its folder and lease, checkpoints, metrics, and what a resumed run goes on from.
+"""What a run leaves on disk: its folder and lease, checkpoints, metrics, transitions and evaluations.
 
-Imports `mpi` and the ground; imported by `status`, `train`, `trained` and `watch`.
-Entry point: `run_folder.create_run`.
+`run_folder` describes the folder. `recorder` writes the metrics of `schema`, `reader` reads them, and `summary` and
+`outcome` say how a run stands. The analysis imports this package, so only `datasets` and `resume` may need Gymnasium or
+MPI.
 """

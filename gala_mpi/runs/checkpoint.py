@@ -1,8 +1,8 @@
-"""Checkpoints: what a rank needs to go on, in one safetensors file, and the folder that a rank keeps them in.
+"""Checkpoints: what a rank needs to resume, in one safetensors file, and the folder that a rank keeps them in.
 
 A name stands for a whole file, whenever a rank is killed. Tensors go by name. Facts are JSON in the file's metadata,
 and a digest there covers both. Nothing that is read is ever executed: no pickle, and a file that is not what it should
-be raises CheckpointError. All is local.
+be raises CheckpointError.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class NewerCheckpointError(CheckpointError):
 
 @dataclass(frozen=True)
 class Facts:
-    """All of a checkpoint that is no tensor. `time_s` is training time, sums are those of `schema`."""
+    """All of a checkpoint that is no tensor. `time_s` is training time, and the sums are those of `schema`."""
 
     run_id: str
     segment: Count
@@ -127,7 +127,7 @@ class Facts:
         return dataclasses.replace(stored, recent=recent, config=config, version=version)
 
     def to_json(self) -> str:
-        """What `from_json` reads."""
+        """Return the JSON that `from_json` reads."""
         values = dataclasses.asdict(self)
         del values["version"]
         return json.dumps({"format": CHECKPOINT_FORMAT, **values})
@@ -143,7 +143,7 @@ class Checkpoint:
 
 
 def encode(tensors: Tensors, facts: Facts) -> bytes:
-    """The bytes of a checkpoint."""
+    """Serialise a checkpoint."""
     # The analysis lists checkpoints, and does without this package.
     from safetensors.numpy import save
 
@@ -155,7 +155,7 @@ def encode(tensors: Tensors, facts: Facts) -> bytes:
 
 
 def decode(data: bytes) -> tuple[Facts, Tensors]:
-    """What `encode` was given. Raises ValueError for any bytes that it did not make."""
+    """Parse the bytes of a checkpoint. Raises ValueError for any that `encode` did not make."""
     from safetensors import SafetensorError
     from safetensors.numpy import load
 
@@ -167,18 +167,21 @@ def decode(data: bytes) -> tuple[Facts, Tensors]:
         metadata = _metadata(data[8 : 8 + length])
         text = metadata["facts"]
         digest = metadata["digest"]
-        found = _digest(text, tensors)
+        actual = _digest(text, tensors)
     except (SafetensorError, KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise ValueError(f"it is not a gala-mpi checkpoint ({first_line(error)})") from error
-    if found != digest:
+    if actual != digest:
         raise ValueError("it is corrupt (the digest differs)")
     return Facts.from_json(text), upgrade_tensors(tensors)
 
 
 def _metadata(header: bytes) -> dict[str, Any]:
-    """What a safetensors header says beside the tensors. Raises KeyError, TypeError, ValueError or RecursionError."""
-    found: dict[str, Any] = json.loads(header)["__metadata__"]
-    return found
+    """Return what a safetensors header holds beside the tensors.
+
+    Raises KeyError, TypeError, ValueError or RecursionError.
+    """
+    metadata: dict[str, Any] = json.loads(header)["__metadata__"]
+    return metadata
 
 
 def _digest(text: str, tensors: Tensors) -> str:
@@ -191,7 +194,7 @@ def _digest(text: str, tensors: Tensors) -> str:
 
 
 def read(path: Path, largest_bytes: int) -> Checkpoint:
-    """Raises CheckpointError if it cannot be read, is larger than `largest_bytes`, or is no checkpoint."""
+    """Read a checkpoint. Raises CheckpointError if it is unreadable, above `largest_bytes`, or no checkpoint."""
     try:
         facts, tensors = decode(read_file(path, largest_bytes))
     except (OSError, ValueError) as error:
@@ -200,7 +203,7 @@ def read(path: Path, largest_bytes: int) -> Checkpoint:
 
 
 def read_facts(path: Path) -> Facts:
-    """The facts of a checkpoint alone, whose digest is not looked at. Raises CheckpointError."""
+    """Read a checkpoint's metadata alone, without checking the digest. Raises CheckpointError."""
     try:
         # However large: no more than the header is read.
         with regular_file(path, LARGEST_COUNT) as file:
@@ -239,7 +242,7 @@ class CheckpointFolder:
                 raise CheckpointError(f"{folder}: is a link or a file; expected a folder of the run itself")
 
     def newest_first(self) -> list[Path]:
-        """The files by their names: of the last segment, the last update, first. Empty if there is no folder."""
+        """List the checkpoints by descending segment and update; none if there is no folder."""
         with contextlib.suppress(FileNotFoundError):
             return newest_first(self.path.iterdir())
         return []
@@ -289,13 +292,16 @@ class CheckpointFolder:
 
     @staticmethod
     def _remove(paths: Iterable[Path]) -> None:
-        """What cannot be removed is in nobody's way."""
+        """Remove files. One that cannot be removed does no harm."""
         for path in paths:
             with contextlib.suppress(OSError):
                 path.unlink()
 
     def best_return(self, largest_bytes: int, check: Callable[[Checkpoint], None]) -> float:
-        """That of the best one; minus infinity if there is none that can be used. `check` raises CheckpointError."""
+        """Return the highest return of a usable best checkpoint, or minus infinity.
+
+        `check` raises CheckpointError for a checkpoint that does not fit.
+        """
         returns = []
         for path in self.best_files():
             with contextlib.suppress(CheckpointError):
@@ -306,9 +312,9 @@ class CheckpointFolder:
 
 
 def newest_first(paths: Iterable[Path]) -> list[Path]:
-    """The checkpoints among some files by their names: of the last segment, the last update, first."""
-    found = [(int(match[1]), int(match[2]), path) for path in paths if (match := NAME.fullmatch(path.name))]
-    return [path for _, _, path in sorted(found, reverse=True)]
+    """Pick the checkpoints among some files by their names, and sort them by descending segment and update."""
+    numbered = [(int(match[1]), int(match[2]), path) for path in paths if (match := NAME.fullmatch(path.name))]
+    return [path for _, _, path in sorted(numbered, reverse=True)]
 
 
 def newest_checkpoints(run: Path) -> list[Path]:
@@ -322,9 +328,9 @@ def newest_checkpoints(run: Path) -> list[Path]:
 
 
 def ranks_with_checkpoints(run: Path) -> list[int]:
-    """Ranks that have a folder for checkpoints in a run, ascending."""
+    """List the ranks that have a folder for checkpoints, ascending."""
     folder = run / FOLDER
-    found = []
+    ranks = []
     if folder.is_dir() and not folder.is_symlink():
-        found = [int(match[1]) for path in folder.iterdir() if (match := RANK.fullmatch(path.name))]
-    return sorted(found)
+        ranks = [int(match[1]) for path in folder.iterdir() if (match := RANK.fullmatch(path.name))]
+    return sorted(ranks)

@@ -1,4 +1,4 @@
-"""Which stored settings must be equal for two returns to be comparable. Local."""
+"""Which stored settings must be equal for two returns to be comparable."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ A_TASK_FILE = "a task file"
 
 
 def task_settings(env: str) -> tuple[str, ...]:
-    """The names of the settings that returns on this environment depend on."""
+    """Return the names of the settings that returns on this environment depend on."""
     return ATARI_TASK if env.startswith("ALE/") else TASK
 
 
@@ -28,12 +28,12 @@ def stored_setting(config: dict[str, Any], section: str, name: str) -> Any:
 
 
 def evaluates(config: dict[str, Any]) -> bool:
-    """Whether evaluations choose the best checkpoint, and not the returns in training."""
+    """Return whether evaluations choose the best checkpoint, and not the returns in training."""
     return stored_setting(config, "run", "eval_every") is not None
 
 
 def task_of(config: dict[str, Any]) -> str:
-    """What must be equal for the `best_return` of two checkpoints to be comparable."""
+    """Return a text that must be equal for the `best_return` of two checkpoints to be comparable."""
     words = [environment_of(config)]
     if evaluates(config):
         words.append("evaluated")
@@ -46,7 +46,7 @@ def task_of(config: dict[str, Any]) -> str:
 
 
 def environment_of(config: dict[str, Any]) -> str:
-    """What must be equal for the returns of two starts of one run to be comparable."""
+    """Return a text that must be equal for the returns of two starts of one run to be comparable."""
     environment = config.get("environment")
     if not isinstance(environment, dict):
         return "[]"

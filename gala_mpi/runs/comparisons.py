@@ -115,7 +115,7 @@ def add_comparisons(run: Path, run_id: str, new: Sequence[Comparison]) -> None:
 
 
 def _outdates(new: Comparison, old: Comparison) -> bool:
-    """Whether both are the same trial, and `old` is of an earlier policy, or of the same one on no more episodes."""
+    """Return whether both are the same trial, and `old` is of an earlier policy, or of the same on no more episodes."""
     if (new.baseline, new.greedy, new.changes) != (old.baseline, old.greedy, old.changes):
         return False
     return new.checkpoints != old.checkpoints or (new.policy == old.policy and new.episodes >= old.episodes)

@@ -1,7 +1,4 @@
-"""The file conditions.json of a run: its latest evaluation in all operating conditions. Local.
-
-It has the form of stress.json, and the same functions read and write it.
-"""
+"""The file conditions.json of a run: its latest evaluation in all operating conditions, in the form of stress.json."""
 
 from __future__ import annotations
 
@@ -17,19 +14,20 @@ UNSEEN = "unseen"
 
 @dataclass(frozen=True)
 class ConditionTest(StressTest):
-    """A row for each condition, whose `family` is TRAINED or UNSEEN."""
+    """An evaluation in all operating conditions. It has a row for each, whose `family` is TRAINED or UNSEEN."""
 
     file: ClassVar[str] = "conditions.json"
     heading: ClassVar[str] = "Operating conditions"
     subject: ClassVar[str] = "condition"
 
     def title(self, row: Row) -> str:
-        """The condition's name, and whether it is unseen."""
+        """Return the condition's name, marked if it is unseen."""
         return f"{row.label} ({UNSEEN})" if row.family == UNSEEN else row.label
 
     @property
     def worst(self) -> Row | None:
-        """The first condition with an error, else that of the first player's most failures, else its lowest return.
+        """The first condition with an error, else that of the judged controller's most failures, else of its lowest
+        return.
 
         Returns of different durations name none, not even per step: a start's transient weighs more in a short episode.
         """
@@ -44,7 +42,7 @@ class ConditionTest(StressTest):
         return sorted({one.steps for one in self.conditions if one.steps})
 
     def worst_line(self) -> str:
-        """A sentence that names it."""
+        """Name the worst condition in a sentence."""
         worst = self.worst
         if worst is None:
             span = f"{self._durations[0]:,} to {self._durations[-1]:,} steps"
@@ -54,11 +52,13 @@ class ConditionTest(StressTest):
         return f"The worst condition is {self.title(worst)}, with a mean return of {rounded(worst.returns[0])}."
 
     def failures(self) -> list[str]:
-        """A line for each condition in which an episode failed."""
+        """Return a line for each condition in which an episode failed."""
         return [f"In {one.label}, an episode failed for {one.failure}" for one in self.conditions if one.failure]
 
     def first_defeats(self) -> list[str]:
-        """For each baseline that the first player falls behind: the conditions in which it does."""
+        """Return a line for each baseline that the judged controller falls behind, with the conditions in which it
+        does.
+        """
         defeats: dict[str, list[str]] = {}
         for row in self.conditions:
             for name in self.baselines_with(row, *DEFEATS):

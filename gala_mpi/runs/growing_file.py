@@ -31,9 +31,9 @@ MASK = 0xFFFFFFFF
 
 @contextlib.contextmanager
 def growing_file(path: Path, *, cut: bool = False) -> Iterator[tuple[h5py.File, bool]]:
-    """The file as it is now, and whether its writer has closed it. With `cut`, a closed file may lack its end.
+    """Open the file as it is now, and yield it with whether its writer has closed it.
 
-    Raises one of `reader.UNREADABLE`, here or in what is read from it, if it cannot be read.
+    With `cut`, a closed file may lack its end. Opening or reading an unreadable file raises one of UNREADABLE.
     """
     # Opening a pipe would wait for its writer.
     if not stat.S_ISREG(path.stat().st_mode):
@@ -43,12 +43,12 @@ def growing_file(path: Path, *, cut: bool = False) -> Iterator[tuple[h5py.File, 
 
 
 def left_open(path: Path) -> bool:
-    """Whether a file is being written, or its writer was killed."""
+    """Return whether a file is being written, or its writer was killed."""
     with path.open("rb") as file:
-        return _tells_of_a_writer(file.read(LENGTH))
+        return _has_a_writer(file.read(LENGTH))
 
 
-def _tells_of_a_writer(head: bytes | bytearray) -> bool:
+def _has_a_writer(head: bytes | bytearray) -> bool:
     return len(head) == LENGTH and head[:8] == SIGNATURE and head[8] == VERSION and head[OPEN_FOR] != 0
 
 
@@ -58,7 +58,7 @@ class _AsIfClosed(io.FileIO):
     def __init__(self, path: Path, cut: bool = False) -> None:
         super().__init__(path)
         head = bytearray(self.read(LENGTH))
-        self.left_open = _tells_of_a_writer(head)
+        self.left_open = _has_a_writer(head)
         if self.left_open or (cut and len(head) == LENGTH and head[:9] == SIGNATURE + bytes([VERSION])):
             head[OPEN_FOR] = 0
             head[END] = os.fstat(self.fileno()).st_size.to_bytes(8, "little")
@@ -77,7 +77,7 @@ class _AsIfClosed(io.FileIO):
 
 
 def checksum(data: bytes | bytearray) -> int:
-    """HDF5's checksum of a superblock: Bob Jenkins' lookup3 (public domain), of whole words."""
+    """Compute HDF5's checksum of a superblock: Bob Jenkins' lookup3 (public domain), of whole words."""
     words: list[int] = np.frombuffer(data, "<u4").tolist()
     a = b = c = (0xDEADBEEF + len(data)) & MASK
     while len(words) > 3:

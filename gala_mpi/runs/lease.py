@@ -1,12 +1,12 @@
-"""The lease of a run: tells a second start that a first one still goes on, before it has written anything too.
+"""The lease of a run, by which a second start learns that a first one is running, even before that has written
+anything.
 
 `lease.json` names the run, and the segment of it that holds the folder. Some ranks touch it every HEARTBEAT_S, each
-from a thread of its own: rank 0, also while the ranks set up; then two on each of up to three nodes; and the one
-that speaks for the run, which notes there how the segment has ended. A start that finds a lease without that note waits
-for WAIT_S: if the file was touched meanwhile, the run goes on. The file is compared with itself alone, so clocks need
-not agree. Whoever finds the lease of an earlier segment, from a start that was slow to write it, writes its own again;
-whoever finds that of a later one, or of another run, ends. While a simulator holds the GIL, a thread in C does
-the touching. All is local.
+from a thread of its own: rank 0, also while the ranks set up; then two on each of up to three nodes; and the logging
+rank, which notes there how the segment has ended. A start that finds a lease without that note waits for WAIT_S: if the
+file was touched meanwhile, the run is running. The file is compared with itself alone, so clocks need not agree.
+Whoever finds the lease of an earlier segment, from a start that was slow to write it, writes its own again; whoever
+finds that of a later one, or of another run, ends. While a simulator holds the GIL, a thread in C does the touching.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ LARGEST = 2**63
 HEARTBEAT_S = 1.0
 # Some heartbeats: file systems round times, and may be slow.
 WAIT_S = 5.0
-REMEDY = "if no job is using the run, remove it"
+HINT = "if no job is using the run, remove it"
 log = logging.getLogger(__name__)
 
 
 class LeaseError(Exception):
-    """The run cannot be gone on with; the text says why."""
+    """The run cannot be resumed; the text says why."""
 
 
 class HeldError(LeaseError):
-    """Another start goes on with the run."""
+    """Another start is running the run."""
 
 
 @dataclass(frozen=True)
 class End:
-    """How a segment has ended; by default it was killed, or goes on."""
+    """How a segment has ended. By default it was killed, or is running."""
 
     ended: bool = False
-    """In order: with a checkpoint of every rank that was there."""
+    """Whether it ended in order, with a checkpoint of every rank that was there."""
     code: int | None = None
     """The exit code of the run; None if none was noted."""
     steps: int | None = None
@@ -58,11 +58,11 @@ class End:
         return self.code is not None and not self.ended
 
 
-GOES_ON = End()
+NOT_ENDED = End()
 
 
 @dataclass(frozen=True)
-class _Found:
+class _Entry:
     """What a lease says, and what identifies the file and its last touch."""
 
     touched: tuple[int, int]
@@ -71,17 +71,24 @@ class _Found:
     end: End
 
 
-def write_lease(folder: Path, run_id: str, segment: int, end: End = GOES_ON) -> None:
-    """Say that a segment of a run holds the folder, or held it and how that ended. Raises OSError."""
+def write_lease(folder: Path, run_id: str, segment: int, end: End = NOT_ENDED) -> None:
+    """Note that a segment holds the folder, or how it has ended. Raises OSError.
+
+    Args:
+        folder: The run's folder.
+        run_id: The run's id.
+        segment: The number of the start.
+        end: How that start has ended; by default it is running.
+    """
     content = {"format": LEASE_FORMAT, "run_id": run_id, "segment": segment, "ended": end.ended}
     noted = {name: value for name, value in (("code", end.code), ("steps", end.steps)) if value is not None}
     write_file(folder / LEASE_FILE, json.dumps(content | noted).encode())
 
 
 def check_free(folder: Path, last: int) -> End:
-    """How the run's last segment, `last`, has ended. Raises LeaseError; HeldError if it has not.
+    """Return how the run's last segment has ended. Raises LeaseError, and HeldError if it is running.
 
-    May wait for WAIT_S.
+    It may wait for WAIT_S.
     """
     before = _look(folder)
     if end := _noted(before, last):
@@ -91,7 +98,7 @@ def check_free(folder: Path, last: int) -> End:
 
 
 def how_it_ended(folder: Path, last: int) -> End:
-    """The same for who only looks: without a word, and at once if its exit code was noted."""
+    """Answer as `check_free` does, but without a warning, and at once if an exit code was noted."""
     before = _look(folder)
     if before is not None and before.segment >= last and before.end.code is not None:
         return before.end
@@ -99,39 +106,39 @@ def how_it_ended(folder: Path, last: int) -> End:
 
 
 class Pulse:
-    """The lease for who looks again and again, and never waits."""
+    """A view of the lease for a reader that looks again and again, and never waits."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._found = _look(folder)
+        self._entry = _look(folder)
         self._since_s = time.monotonic()
         self.beats = False
         """Whether it has been touched since the first look."""
 
     def look(self, last: int) -> tuple[End, float]:
-        """How segment `last` has ended, if it has, and for how many seconds nobody has touched the lease.
+        """Return how segment `last` has ended, if it has, and for how many seconds nobody has touched the lease.
 
         Raises LeaseError if it cannot be read.
         """
-        found = _look(self._folder)
-        if found != self._found:
-            self._found = found
+        entry = _look(self._folder)
+        if entry != self._entry:
+            self._entry = entry
             self._since_s = time.monotonic()
             self.beats = True
-        end = found.end if found is not None and found.segment >= last else GOES_ON
+        end = entry.end if entry is not None and entry.segment >= last else NOT_ENDED
         return end, time.monotonic() - self._since_s
 
 
-def _noted(found: _Found | None, last: int) -> End | None:
-    """The orderly end of segment `last`, if there was one."""
+def _noted(entry: _Entry | None, last: int) -> End | None:
+    """Return the orderly end of segment `last`, if there was one."""
     # A segment later than the lease is one that is only being begun, or was killed there.
-    if found is not None and found.segment >= last and found.end.ended:
-        return found.end
+    if entry is not None and entry.segment >= last and entry.end.ended:
+        return entry.end
     return None
 
 
-def _watch(folder: Path, before: _Found | None, last: int) -> End:
-    """What the lease says of segment `last`. Raises HeldError if it is touched within WAIT_S."""
+def _watch(folder: Path, before: _Entry | None, last: int) -> End:
+    """Wait for WAIT_S, and return what the lease says of segment `last`. Raises HeldError if it was touched."""
     time.sleep(WAIT_S)
     now = _look(folder)
     if end := _noted(now, last):
@@ -141,8 +148,8 @@ def _watch(folder: Path, before: _Found | None, last: int) -> End:
     return before.end if before is not None and before.segment >= last else End()
 
 
-def _look(folder: Path) -> _Found | None:
-    """The lease, if there is one. Raises LeaseError if it cannot be read."""
+def _look(folder: Path) -> _Entry | None:
+    """Read the lease, if there is one. Raises LeaseError if it cannot be read."""
     path = folder / LEASE_FILE
     try:
         content = json.loads(read_file(path, LARGEST_BYTES))
@@ -154,7 +161,7 @@ def _look(folder: Path) -> _Found | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
-        raise LeaseError(f"{LEASE_FILE} cannot be read ({first_line(error)}): {REMEDY}") from error
+        raise LeaseError(f"{LEASE_FILE} cannot be read ({first_line(error)}): {HINT}") from error
     if not isinstance(content, dict):
         content = {}
     run_id = content.get("run_id")
@@ -164,8 +171,8 @@ def _look(folder: Path) -> _Found | None:
     # Older versions noted no more than whether it exited cleanly.
     whole = all(noted is None or (type(noted) is int and 0 <= noted < LARGEST) for noted in (code, steps))
     if not isinstance(run_id, str) or type(segment) is not int or not whole:
-        raise LeaseError(f"{LEASE_FILE} was not written by gala-mpi: {REMEDY}")
-    return _Found((about.st_ino, about.st_mtime_ns), run_id, segment, End(content.get("ended") is True, code, steps))
+        raise LeaseError(f"{LEASE_FILE} was not written by gala-mpi: {HINT}")
+    return _Entry((about.st_ino, about.st_mtime_ns), run_id, segment, End(content.get("ended") is True, code, steps))
 
 
 class Lease:
@@ -188,7 +195,7 @@ class Lease:
             self._touch_if_late()
 
     def let_go(self) -> bool:
-        """Touch the file no more; whether this rank did."""
+        """Stop touching the file. Returns whether this rank did touch it."""
         if self._thread is None:
             return False
         self._ending.set()
@@ -197,7 +204,7 @@ class Lease:
         return True
 
     def end(self, end: End) -> None:
-        """Note how the segment has ended. For the one rank that speaks for the run."""
+        """Note how the segment has ended. Only the logging rank calls this."""
         # It may speak since the last moment.
         self.hold()
         self._note(self._segment, end)
@@ -216,11 +223,11 @@ class Lease:
                 write_lease(self._folder, self._run_id, segment, end)
 
     def _look_for_another(self) -> None:
-        found = _look(self._folder)
-        if found is None:
+        entry = _look(self._folder)
+        if entry is None:
             return
-        self.lost |= found.run_id != self._run_id or found.segment > self._segment
-        if found.segment < self._segment and not self.lost and not self._ending.is_set():
+        self.lost |= entry.run_id != self._run_id or entry.segment > self._segment
+        if entry.segment < self._segment and not self.lost and not self._ending.is_set():
             # Of an earlier start, which was slow to write it: so it will see this one, and end.
             write_lease(self._folder, self._run_id, self._segment)
 

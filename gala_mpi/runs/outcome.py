@@ -12,7 +12,7 @@ from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_ERROR, EXIT_HELD, EXIT_OK, E
 from gala_mpi.runs.checkpoint import CheckpointError, Facts, newest_checkpoints, newest_first, read_facts
 from gala_mpi.runs.comparable import stored_setting
 from gala_mpi.runs.lease import End
-from gala_mpi.runs.reader import RunError, read_file, read_header
+from gala_mpi.runs.reader import RunError, read_header, read_metrics_file
 from gala_mpi.runs.run_folder import stored_rank_file
 from gala_mpi.runs.stored_steps import Listing, stored_progress
 from gala_mpi.runs.summary import summarise_rank, summarise_ranks
@@ -118,7 +118,7 @@ class Outcome:
         path = stored_rank_file(self._folder, last.rank, last.segment)
         with contextlib.suppress(OSError, RunError, TypeError, OverflowError):
             # The limit counts from the segment's start, which only the metrics record.
-            begin_s = read_file(path, partial(read_header, path)).begin.time_s
+            begin_s = read_metrics_file(path, partial(read_header, path)).begin.time_s
             return bool(last.time_s - begin_s >= stored_setting(last.config, "run", "time_limit_s"))
         return False
 
@@ -148,7 +148,7 @@ def _counted_steps(folder: Path, checkpoints: list[Facts]) -> int:
 
 
 def _stored_steps_count(checkpoints: list[Facts]) -> bool:
-    """Tell whether the checkpoints' algorithm learns from stored transitions. An unknown one does not."""
+    """Return whether the checkpoints' algorithm learns from stored transitions. An unknown one does not."""
     name = stored_setting(checkpoints[0].config, "learner", "algorithm") if checkpoints else None
     return isinstance(name, str) and name in ALGORITHMS and spec_for(name).off_policy
 
@@ -190,17 +190,17 @@ def steps_of_checkpoints(own: dict[int, int], known: int, size: int) -> int:
 
 
 def was_synchronous(checkpoint: Facts) -> bool:
-    """Tell whether a checkpoint was written under all-reduce, where all ranks resume from the newest."""
+    """Return whether a checkpoint was written under all-reduce, where all ranks resume from the newest."""
     return bool(stored_setting(checkpoint.config, "exchange", "exchange") == "allreduce")
 
 
 def shares_budget(checkpoint: Facts) -> bool:
-    """Tell whether a checkpoint was written under --budget shared."""
+    """Return whether a checkpoint was written under --budget shared."""
     return bool(stored_setting(checkpoint.config, "run", "budget") == "shared")
 
 
 def is_final(folder: Path, checkpoint: Facts) -> bool:
-    """Tell whether a rank ended with the policy of this checkpoint because the whole job was ending.
+    """Return whether a rank ended with the policy of this checkpoint because the whole job was ending.
 
     The others then only finished their rollouts, which may take minutes. False if the rank's metrics do not show it.
     """

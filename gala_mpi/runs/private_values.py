@@ -57,7 +57,7 @@ def key_for(folder: Path, config: Mapping[str, Any]) -> bytes:
 
 
 def is_digest(value: object) -> bool:
-    """Tell whether a value stands for a hidden one."""
+    """Return whether a value stands for a hidden one."""
     return isinstance(value, str) and DIGEST.fullmatch(value) is not None
 
 
@@ -130,7 +130,7 @@ class Redactor:
             spellings = {text, str(value), *_other_spellings(value)} - {""}
             if spellings:
                 before = rf"(?<!\w){re.escape(name)}['\"]?\s*(?:=|:| is | of | )\s*['\"]?"
-                self._beside_names.append(re.compile(rf"({before})(?:{_any_of(spellings)})(?!\w|\.\d)"))
+                self._beside_names.append(re.compile(rf"({before})(?:{_alternatives(spellings)})(?!\w|\.\d)"))
             words.update(_telling_words(value))
         self._words = sorted(words, key=len, reverse=True)
 
@@ -149,18 +149,18 @@ class Redactor:
 
     def command(self, words: Iterable[str]) -> str:
         """Join the words of a command line, which may be that of a user's script with options of its own."""
-        shown: list[str] = []
+        redacted: list[str] = []
         previous = ""
         for word in words:
             assignments = (match for match in re.finditer(r"([^=:\s]+)=", word) if self._is_name(match[1]))
             if previous.startswith("--") and self._is_name(previous):
-                shown.append(HIDDEN)
+                redacted.append(HIDDEN)
             elif assignment := next(assignments, None):
-                shown.append(word[: assignment.end()] + HIDDEN)
+                redacted.append(word[: assignment.end()] + HIDDEN)
             else:
-                shown.append(self(word))
+                redacted.append(self(word))
             previous = word
-        return shlex.join(shown)
+        return shlex.join(redacted)
 
     def _is_name(self, word: str) -> bool:
         return word in self._names or word.lstrip("-").replace("-", "_") in self._names
@@ -174,7 +174,7 @@ def _other_spellings(value: Any) -> Iterator[str]:
             yield from (f"{value:g}", str(float(value)))
 
 
-def _any_of(texts: Iterable[str]) -> str:
+def _alternatives(texts: Iterable[str]) -> str:
     return "|".join(map(re.escape, sorted(texts, key=len, reverse=True)))
 
 

@@ -122,13 +122,13 @@ def read_header(path: Path, file: h5py.File) -> Header:
 
 
 def _holds(file: h5py.File, name: str) -> bool:
-    """Whether the name is of an object in the file itself: a link could point anywhere."""
+    """Return whether the name is of an object in the file itself: a link could point anywhere."""
     links = file.id.links
     return bool(links.exists(name.encode()) and links.get_info(name.encode()).type == h5l.TYPE_HARD)
 
 
 def predates(file: h5py.File, name: str) -> bool:
-    """Whether a file is from before there was such a table. To readers the table is empty then."""
+    """Return whether a file is from before there was such a table. To readers the table is empty then."""
     return name not in FIRST_TABLES and not file.id.links.exists(name.encode())
 
 
@@ -157,19 +157,19 @@ class StoredTable:
             raise ValueError(f"{name} declares {rows:,} rows, more than the file holds")
 
     def read(self, columns: Sequence[str], rows: slice) -> Rows:
-        """Some columns of some rows. Raises ValueError if their times are damaged."""
+        """Read some columns of some rows. Raises ValueError if their times are damaged."""
         dtype, in_memory = _columns_type(self._name, self._encoded, tuple(columns))
         chosen = range(self.length)[rows]
-        found = np.zeros(len(chosen), dtype)
+        values = np.zeros(len(chosen), dtype)
         if not chosen:
-            return found
+            return values
         space = self._id.get_space()
-        space.select_hyperslab((chosen.start,), found.shape, (chosen.step,))
-        self._id.read(h5s.create_simple(found.shape), space, found, in_memory)
+        space.select_hyperslab((chosen.start,), values.shape, (chosen.step,))
+        self._id.read(h5s.create_simple(values.shape), space, values, in_memory)
         # Rows have no checksum, and every command divides the run by these times.
-        if "time_s" in columns and not np.abs(found["time_s"]).max() < LONGEST_S:
+        if "time_s" in columns and not np.abs(values["time_s"]).max() < LONGEST_S:
             raise ValueError(f"{self._name} has damaged times")
-        return found
+        return values
 
 
 # All files of a run have the same few types, and converting one takes longer than reading a table's last rows.
@@ -196,15 +196,15 @@ def _columns_type(name: str, encoded: bytes, columns: tuple[str, ...]) -> tuple[
 
 
 def lengths_of(file: h5py.File) -> dict[str, int]:
-    """The number of rows of each table that can be read."""
-    found = {}
+    """Count the rows of each table that can be read."""
+    lengths = {}
     for name in TYPES:
         with contextlib.suppress(ValueError):
-            found[name] = StoredTable(file, name).length
-    return found
+            lengths[name] = StoredTable(file, name).length
+    return lengths
 
 
-def read_file(path: Path, read: Callable[[h5py.File], T], tries: int = TRIES) -> T:
+def read_metrics_file(path: Path, read: Callable[[h5py.File], T], tries: int = TRIES) -> T:
     """Apply `read` to a file that may still be written. Raises DamagedError if all `tries` fail, or RunError."""
     if not path.is_file():
         raise RunError(f"{path}: cannot be read; expected an HDF5 file of a run")
@@ -223,7 +223,14 @@ def read_file(path: Path, read: Callable[[h5py.File], T], tries: int = TRIES) ->
 
 
 def last_rows(file: h5py.File, name: str, columns: Sequence[str], count: int) -> tuple[Rows, int]:
-    """The last `count` rows of a table, or all of a shorter one, and its length."""
+    """Read the end of a table. Returns those rows and the table's length.
+
+    Args:
+        file: An open file of metrics.
+        name: The table's name.
+        columns: The columns to read.
+        count: The number of rows; a shorter table is read whole.
+    """
     if predates(file, name):
         return np.zeros(0, TYPES[name])[list(columns)], 0
     table = StoredTable(file, name)

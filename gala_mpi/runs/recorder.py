@@ -37,15 +37,15 @@ log = logging.getLogger(__name__)
 
 
 class TableFile(ABC):
-    """A new file of tables that grow. Local. Raises OSError, and FileExistsError if the file is there.
+    """A new file of tables that grow. Raises OSError, and FileExistsError if the file exists.
 
-    `phase` is the share of a flush interval by which the first flush comes earlier: ranks are not to flush at once.
+    `phase` is the share of a flush interval by which the first flush comes earlier, so that ranks do not flush at once.
 
-    What cannot be written later (a full disk, say) is kept, as far as KEPT_ROWS, and tried again with the next flush;
-    the file then is as after the last one that succeeded.
+    Rows that cannot be written later, as on a full disk, are kept, up to KEPT_ROWS, and tried again with the next
+    flush. The file then is as after the last flush that succeeded.
     """
 
-    complaint: str
+    failure_text: str
 
     def __init__(self, path: Path, flush_every_s: float, phase: float) -> None:
         # Readers on shared file systems often cannot take HDF5's locks, and each file has one writer: no locks.
@@ -103,7 +103,7 @@ class TableFile(ABC):
             self.flush()
 
     def flush(self) -> bool:
-        """Write all rows that wait to the file, and let readers see them. False, with a warning, if that failed."""
+        """Write all waiting rows, and let readers see them. Returns False, after a warning, if that failed."""
         self._flushed_at_s = time.monotonic()
         try:
             waiting = sum(len(rows) * self._datasets[name].dtype.itemsize for name, rows in self._rows.items())
@@ -127,11 +127,11 @@ class TableFile(ABC):
         return True
 
     def unwritten_rows(self, table: str) -> int:
-        """The rows that are not in the file: those of `table` that wait, and all that were dropped."""
+        """Count the rows that are not in the file: those of `table` that wait, and all that were dropped."""
         return len(self._rows[table]) + self.dropped_rows
 
     def _handle(self) -> int:
-        """The descriptor by which HDF5 writes the file."""
+        """Return the descriptor by which HDF5 writes the file."""
         handle: int = self._file.id.get_vfd_handle()
         return handle
 
@@ -159,13 +159,13 @@ class TableFile(ABC):
             log.warning(
                 "%s: %s (%s); training continues, retrying every %g s: free disk space, or restore the folder",
                 self._path,
-                self.complaint,
+                self.failure_text,
                 first_line(error),
                 self._flush_every_s,
             )
 
     def close(self) -> bool:
-        """Flush and close the file; whether all rows are in it."""
+        """Flush and close the file. Returns whether all rows are in it."""
         if not self._file:
             return not self._failing
         written = self.flush()
@@ -182,7 +182,7 @@ class TableFile(ABC):
 class Recorder(TableFile):
     """Writes the tables of `schema`. `attributes` become the root's, dicts as JSON; `seed` is that of the sketches."""
 
-    complaint = "metrics cannot be written"
+    failure_text = "metrics cannot be written"
 
     def __init__(
         self, path: Path, attributes: Mapping[str, Any], config: RecordConfig, seed: int, phase: float = 0.0
@@ -219,7 +219,7 @@ class Recorder(TableFile):
         self._rows[table].append(tuple([row[name] for name in names]))
 
     def append_in_order(self, table: str, *row: Any) -> None:
-        """The same for frequent rows, with the values in the order of the table's columns."""
+        """Add a row as `append` does, but faster, with the values in the order of the table's columns."""
         if len(row) != len(self._columns[table]):
             raise ValueError(f"a row of {table} has {len(row)} values for the columns {list(self._columns[table])}")
         self._rows[table].append(row)
@@ -239,7 +239,7 @@ def _make_index(dataset: Any) -> None:
 
 
 def _in_file(dtype: np.dtype[np.void]) -> h5py.Datatype:
-    """A row's type with texts that end at their first zero, as in C: of NumPy's, h5dump and others show all zeros."""
+    """Return a row's type with texts that end at their first zero, as in C. Of NumPy's, h5dump shows all zeros."""
     given = h5py.h5t.py_create(dtype, logical=True)
     row = h5py.h5t.create(h5py.h5t.COMPOUND, given.get_size())
     for index in range(given.get_nmembers()):

@@ -1,11 +1,11 @@
-"""Going on with a run: which checkpoint each rank takes, where counting goes on, and what is no longer as it was.
+"""Resuming a run: which checkpoint each rank takes, where counting continues, and which settings have changed.
 
-Ranks write their checkpoints when it suits them, and are killed when it suits nobody: those of a run differ by some
-updates. Gossip needs no consistent cut. A rank averages with whatever its neighbours have sent, however old, so a set
-of policies of different ages is one that the run could have come to by itself, had messages been late; a policy that
-falls back by an interval is no staler than a neighbour's whose rank was stopped for as long. That of a rank which was
-lost hours before the others is far from theirs, though, and would spoil them: it takes another's. Under all-reduce all
-ranks must have the same parameters and optimiser, and take them from one checkpoint.
+Ranks write their checkpoints at times of their own and may be killed at any, so those of a run differ by some updates.
+Gossip needs no consistent cut. A rank averages with whatever its neighbours have sent, however old, so a set of
+policies of different ages is one that the run could have reached by itself, had messages been late. A policy that falls
+back by an interval is no staler than that of a neighbour that was stopped for as long. But the policy of a rank that
+was lost hours before the others is far from theirs, and would spoil them, so that rank takes another's. Under
+all-reduce all ranks must have the same parameters and optimiser, and take them from one checkpoint.
 """
 
 from __future__ import annotations
@@ -77,12 +77,17 @@ OTHER_TASK = "returns before and after the change may not be comparable"
 
 @dataclass(frozen=True)
 class Resumption:
-    """What a rank goes on from.
+    """What a rank resumes from.
 
-    `checkpoint` is the one whose streams and counters it takes, `learner` the one of its parameters and optimiser (the
-    same but under all-reduce). `own` says that the checkpoint was this rank's: another's streams must not be drawn
-    twice. `agent_steps` has where each rank's count begins, `updates` the update that each rank of before counts to,
-    and `times_s` when it wrote that checkpoint.
+    Attributes:
+        checkpoint: The one whose random streams and counters it takes.
+        learner: The one of its parameters and optimiser. It differs from `checkpoint` only under all-reduce.
+        own: Whether `checkpoint` was this rank's. Another's streams must not be drawn twice.
+        size_before: The number of ranks before the resume.
+        agent_steps: Where each rank's count begins.
+        updates: The update that each earlier rank counts to.
+        time_s: The training time so far.
+        times_s: When each earlier rank wrote its checkpoint.
     """
 
     checkpoint: Checkpoint
@@ -106,23 +111,25 @@ class Resumption:
 
     @property
     def in_step(self) -> bool:
-        """Whether that is an update of an all-reduce. Each rank then has the statistics of its own rollout."""
+        """Whether the rank's checkpoint is current and of an all-reduce, so that it has the statistics of its own
+        rollout.
+        """
         return self.current and was_synchronous(self.learner.facts)
 
-    def steps_beside(self, kept: int) -> list[int]:
-        """`agent_steps`, where all ranks together have `kept` so many steps of unfinished rollouts.
+    def steps_beside(self, unfinished: int) -> list[int]:
+        """Return `agent_steps` without the `unfinished` steps of all ranks' kept rollouts.
 
         Ranks that left no checkpoint count from all steps that no other's whole updates explain, so from those too.
         """
         missing = [update == LARGEST_COUNT for update in self.updates]
         if len(missing) != len(self.agent_steps) or not any(missing):
             return self.agent_steps
-        each = kept // sum(missing)
+        each = unfinished // sum(missing)
         return [max(steps - each * gone, 0) for steps, gone in zip(self.agent_steps, missing, strict=True)]
 
 
 @dataclass(frozen=True)
-class _Found:
+class _Candidate:
     """The newest checkpoint of a rank that can be used, but for its tensors."""
 
     path: Path
@@ -145,16 +152,27 @@ def find_checkpoints(
     outdated_s: float,
     per_rank: bool = False,
 ) -> Resumption | None:
-    """What this rank goes on from, or None if no rank has left a checkpoint. Collective.
+    """Find what this rank resumes from; None if no rank has left a checkpoint. Collective.
 
-    `check` raises CheckpointError for what does not fit. Rank r takes the checkpoint of rank r modulo their number
-    then. One that cannot be used is named by `warn`, and the one before it taken; raises UsageError, on all ranks, if
-    no rank left any that can. One that is more than `outdated_s` of training behind the newest counts as none,
-    unless its rank had merely finished sooner. `per_rank`: whether each rank now has a budget of its own.
+    Rank r takes the checkpoint of rank r modulo their earlier number. If that cannot be used, it takes the one before.
+
+    Args:
+        comm: All ranks of the job.
+        run: The run's folder.
+        check: It raises CheckpointError for a checkpoint that does not fit.
+        largest_bytes: A larger checkpoint is refused.
+        warn: It gets a line on each checkpoint that is passed over.
+        synchronous: Whether the ranks now use all-reduce.
+        outdated_s: A checkpoint that is more training than this behind the newest counts as none, unless its rank had
+            merely finished sooner.
+        per_rank: Whether each rank now has a budget of its own.
+
+    Raises:
+        UsageError: On all ranks, if there are checkpoints but none can be used.
     """
     before: list[int] = comm.bcast(on_all_ranks(comm, lambda: _ranks_before(run) if comm.rank == 0 else []))
 
-    # Most ranks go on from the one that they have examined.
+    # Most ranks resume from the one that they have examined.
     @lru_cache(maxsize=1)
     def examine(path: Path) -> Checkpoint:
         checkpoint = read(path, largest_bytes)
@@ -162,48 +180,50 @@ def find_checkpoints(
         return checkpoint
 
     mine = on_all_ranks(comm, lambda: _examine(run, before[comm.rank :: comm.size], examine, warn))
-    found: dict[int, _Found] = {}
+    candidates: dict[int, _Candidate] = {}
     refused = 0
     for part, bad in comm.allgather(mine):
-        found |= part
+        candidates |= part
         refused += bad
-    if not found and not refused:
+    if not candidates and not refused:
         return None
-    if not found:
+    if not candidates:
         raise ConfigError.because(
             "resume", f"{run}: none of its {refused} checkpoints can be used; restore them, or start a new run"
         )
-    oldest_s = max(one.time_s for one in found.values()) - outdated_s
-    outdated = {rank for rank, one in found.items() if one.time_s < oldest_s}
+    oldest_s = max(one.time_s for one in candidates.values()) - outdated_s
+    outdated = {rank for rank, one in candidates.items() if one.time_s < oldest_s}
     if outdated:
-        segment = max(one.segment for one in found.values())
+        segment = max(one.segment for one in candidates.values())
         asked = {rank: one.path for rank, one in mine[0].items() if rank in outdated and one.segment == segment}
         outdated.difference_update(*comm.allgather([rank for rank, path in asked.items() if _is_final(run, path)]))
-    found = {rank: one for rank, one in found.items() if rank not in outdated}
-    last = max(found.values(), key=lambda one: one.segment)
-    present = [rank for rank in sorted(found) if rank < last.size]
+    candidates = {rank: one for rank, one in candidates.items() if rank not in outdated}
+    last = max(candidates.values(), key=lambda one: one.segment)
+    present = [rank for rank in sorted(candidates) if rank < last.size]
     source = comm.rank % last.size
-    if source not in found:
+    if source not in candidates:
         late = f" of the last {outdated_s / 60:g} minutes" if source in outdated else ""
         left = source
         source = present[comm.rank % len(present)]
         warn(f"rank {left} left no checkpoint{late}: rank {comm.rank} resumes from that of rank {source}")
-    leader = max(present, key=lambda rank: (found[rank].segment, found[rank].update)) if synchronous else source
+    leader = (
+        max(present, key=lambda rank: (candidates[rank].segment, candidates[rank].update)) if synchronous else source
+    )
 
     def load() -> tuple[Checkpoint, Checkpoint]:
         try:
-            checkpoint = examine(found[source].path)
-            return checkpoint, checkpoint if leader == source else examine(found[leader].path)
+            checkpoint = examine(candidates[source].path)
+            return checkpoint, checkpoint if leader == source else examine(candidates[leader].path)
         except CheckpointError as error:
             raise UsageError(f"--resume: {error}") from error
 
     checkpoint, learner = on_all_ranks(comm, load)
-    current = {rank: one for rank, one in found.items() if one.segment == last.segment}
+    current = {rank: one for rank, one in candidates.items() if one.segment == last.segment}
     # What a shared budget has left is divided equally, however unevenly the rest was spent.
     alike = synchronous or (per_rank and comm.bcast(shares_budget(checkpoint.facts)))
     if synchronous and was_synchronous(learner.facts):
         steps = [learner.facts.agent_steps * last.size // comm.size] * comm.size
-        current = dict.fromkeys(range(last.size), found[leader])
+        current = dict.fromkeys(range(last.size), candidates[leader])
     else:
         steps = _shares(current, max(one.total_steps for one in current.values()), last.size, comm.size, alike)
     return Resumption(
@@ -215,17 +235,18 @@ def find_checkpoints(
         # Of a rank that left none all rows stay: its steps are counted.
         updates=[current[rank].update if rank in current else LARGEST_COUNT for rank in range(last.size)],
         time_s=max(one.time_s for one in current.values()),
-        times_s=[found[rank].time_s if rank in found else 0.0 for rank in range(last.size)],
+        times_s=[candidates[rank].time_s if rank in candidates else 0.0 for rank in range(last.size)],
         segment=last.segment,
     )
 
 
-def _shares(found: dict[int, _Found], total: int, before: int, size: int, alike: bool) -> list[int]:
-    """The steps that each rank counts from: its own, if ranks are as before, else equal shares of those of all.
+def _shares(candidates: dict[int, _Candidate], total: int, before: int, size: int, alike: bool) -> list[int]:
+    """Return the steps that each rank counts from: its own if the ranks are as before, else equal shares of all.
 
-    `found` has checkpoints of the last segment, of `before` ranks; `total` is the most that any rank knew of.
+    `candidates` are the checkpoints of the last segment, which had `before` ranks. `total` is the most that any rank
+    knew of.
     """
-    own = {rank: one.agent_steps for rank, one in found.items() if rank < before}
+    own = {rank: one.agent_steps for rank, one in candidates.items() if rank < before}
     total = steps_of_checkpoints(own, total, before)
     if size != before or alike:
         return [total // size] * size
@@ -248,11 +269,11 @@ def _ranks_before(run: Path) -> list[int]:
 
 def _examine(
     run: Path, ranks: list[int], examine: Callable[[Path], Checkpoint], warn: Callable[[str], None]
-) -> tuple[dict[int, _Found], int]:
-    """The newest checkpoint of each of some ranks, and how many could not be used."""
+) -> tuple[dict[int, _Candidate], int]:
+    """Find the newest usable checkpoint of each of some ranks, and count those that could not be used."""
     refused: list[CheckpointError] = []
 
-    def usable(path: Path, rank: int) -> _Found | None:
+    def usable(path: Path, rank: int) -> _Candidate | None:
         try:
             facts = examine(path).facts
             if facts.rank != rank:
@@ -264,9 +285,9 @@ def _examine(
             warn(str(error))
             return None
         about = (facts.segment, facts.size, facts.update, facts.agent_steps, facts.total_steps, facts.time_s)
-        return _Found(path, *about)
+        return _Candidate(path, *about)
 
-    found: dict[int, _Found] = {}
+    candidates: dict[int, _Candidate] = {}
     for rank in ranks:
         try:
             folder = CheckpointFolder(run, rank)
@@ -282,12 +303,12 @@ def _examine(
             if newest is not None:
                 warn(f"rank {rank} resumes from {newest.path.name}, of update {newest.update}, instead")
         if newest is not None:
-            found[rank] = newest
-    return found, len(refused)
+            candidates[rank] = newest
+    return candidates, len(refused)
 
 
 def _as_chosen(section: dict[str, Any]) -> dict[str, Any]:
-    """A section without the values that the scaling rule derives: they vary with the ranks and the agents."""
+    """Blank out the values that the scaling rule derives, since they vary with the ranks and the agents."""
     return section | {name: "derived" for name, source in DERIVED_FROM.items() if section.get(source) is not None}
 
 
@@ -303,7 +324,7 @@ def check_algorithm(before: str, now: str, run: Path) -> None:
 
 
 def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]:
-    """A line for each setting that is no longer as it was in the run. Raises ConfigError for one that must be."""
+    """Return a line for each setting that differs from the run's. Raises ConfigError for one that must not."""
     lines = []
     key = new_key()
     earlier = concealed(before.as_dict(), key)

@@ -1,21 +1,23 @@
-"""The folder of a run: made, gone on in, or given back.
+"""The folder of a run: creating it, resuming in it, and discarding a start that failed.
 
     run.json                its id, and the format of the folder
     config.toml             the effective configuration; config.1.toml and so on of each later start, a segment
-    digest.key              keys the digests of --env-kwargs, if there are any (see `private_values`)
-    spaces.json             the environment's spaces and their layout (see `spaces_file`)
-    signals.json            names, units and the control period, if the environment declares any (see `signals`)
-    controller.json         digests of the base controller, if there is one (see `controller_file`)
-    prediction.json         real steps and what a model had predicted, if the learner has one (see `prediction`)
-    fall.json               whether its returns fell at the end (see `fall`)
+    digest.key              keys the digests of --env-kwargs, if there are any (see `stored_settings`)
+    spaces.json             the environment's spaces and their layout (see `json_files`, also for the next five)
+    signals.json            names, units and the control period, if the environment declares any
+    controller.json         digests of the base controller, if there is one
+    prediction.json         real steps and what a model had predicted, if the learner has one
+    fall.json               whether its returns fell at the end
+    warnings/               those that came after a rank had closed its metrics, and those of evaluations
+    baselines.json          evaluations against baselines; also stress.json and conditions.json (see `evaluations`)
     solver-steps/           the steps at which an FMU has converged
-    warnings/               those that came after a rank had closed its metrics (see `late_warnings`)
     .warned-of-*            empty; made by the first rank of a start that gives some warning
-    lease.json              whether it goes on (see `lease`)
+    lease.json              whether it is running (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
     checkpoints/rank-00000  checkpoints
 
-A segment's number is taken by making its configuration, which fails if it is there: no two starts write one file.
+A start claims a segment's number by creating its configuration, which fails if it exists. So no two starts write one
+file.
 """
 
 from __future__ import annotations
@@ -88,12 +90,12 @@ class RunInfo:
 
 
 def config_file(folder: Path, segment: int) -> Path:
-    """The configuration of a segment."""
+    """Return the path of a segment's configuration."""
     return folder / (f"config.{segment}.toml" if segment else "config.toml")
 
 
 def rank_file(folder: Path, rank: int, segment: int = 0) -> Path:
-    """The metrics of a rank and segment. A folder has no more files than ranks: later segments have their own."""
+    """Return where to write the metrics of a rank. Later segments have folders, so none has more files than ranks."""
     return _metrics_folder(folder, segment) / f"rank-{rank:05d}.h5"
 
 
@@ -129,19 +131,19 @@ def _metrics_folder(folder: Path, segment: int) -> Path:
 
 
 def holds_a_run(folder: Path) -> bool:
-    """Whether there is something of a run."""
+    """Return whether a folder has any file of a run."""
     files = *folder.glob("rank-*.h5"), *folder.glob(f"{TRANSITIONS}/segment-*-rank-*.h5")
     return bool(files) or any((folder / name).exists() for name in OF_A_RUN)
 
 
 def segments(folder: Path) -> list[int]:
-    """The numbers of the segments that left something, ascending."""
-    return _segments_of(
+    """List the numbers of the segments that left a file, ascending."""
+    return _segment_numbers(
         [*folder.iterdir(), *folder.glob("checkpoints/rank-*/segment-*"), *folder.glob(f"{TRANSITIONS}/segment-*")]
     )
 
 
-def _segments_of(paths: Iterable[Path]) -> list[int]:
+def _segment_numbers(paths: Iterable[Path]) -> list[int]:
     return sorted({int(m["later"] or m["folder"] or 0) for path in paths if (m := SEGMENT_OF.fullmatch(path.name))})
 
 
@@ -156,7 +158,7 @@ def reopen_run(config: TrainConfig, comm: Intracomm) -> RunInfo:
 
 
 def complete_config(config: TrainConfig, info: RunInfo) -> None:
-    """Replace this start's configuration by one with what the spaces have chosen. Local. Raises ConfigError."""
+    """Replace this start's configuration by one with what the spaces have chosen. Raises ConfigError."""
     try:
         write_file(config_file(info.folder, info.segment), as_toml(config).encode(), private=_is_private(config))
     except OSError as error:
@@ -164,7 +166,7 @@ def complete_config(config: TrainConfig, info: RunInfo) -> None:
 
 
 def _is_private(config: TrainConfig) -> bool:
-    """Whether only its owner may read the configuration. Without private values, colleagues can evaluate the run."""
+    """Return whether only its owner may read the configuration. Without private values, colleagues can evaluate it."""
     return bool(plain_arguments(config.as_dict()))
 
 
@@ -178,7 +180,7 @@ def _shared(comm: Intracomm, make: Callable[[], RunInfo]) -> RunInfo:
 
 
 def discard_run(info: RunInfo) -> None:
-    """Take away what this start made, and the files without a row; what is not of it stays. Local."""
+    """Remove what this start has made, and the files without a row. Everything else stays."""
     metrics = _metrics_folder(info.folder, info.segment)
     for path in (config_file(info.folder, info.segment), *metrics.glob("rank-*.h5")):
         if SEGMENT_OF.fullmatch(path.name):
@@ -275,14 +277,14 @@ def _reopen(config: TrainConfig) -> RunInfo:
 
 
 def _held(folder: Path, reason: str) -> ConfigError:
-    """The refusal of a run that another start goes on with: a job may try again later."""
+    """Make the error for a run that another start is running, whose exit code lets a job try again later."""
     error = ConfigError.because("resume", f"{folder}: {reason}")
     error.exit_code = EXIT_HELD
     return error
 
 
 def _hide_earlier_configs(folder: Path) -> None:
-    """Before format 5, configurations with private values were readable by all."""
+    """Make configurations readable only by their owner, which those before format 5 were not."""
     for path in folder.glob("config*.toml"):
         # Only a file's owner can change its mode.
         with contextlib.suppress(OSError):
@@ -299,7 +301,7 @@ def _tidy_up(folder: Path, last: int) -> None:
 
 
 def run_id_of(folder: Path, setting: str = "resume") -> str:
-    """The run's id. Raises ConfigError, of the setting that gave it, if this is no run's folder."""
+    """Read the run's id. Raises a ConfigError of the `setting` that gave the folder if that is no run's."""
     try:
         identity = _IDENTITY.read(folder)
     except NewerFormatError as error:
@@ -312,14 +314,14 @@ def run_id_of(folder: Path, setting: str = "resume") -> str:
 
 
 def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
-    """The configuration of the run's last segment; None if the first start was killed before it had written any.
+    """Read the configuration of the run's last segment; None if the first start was killed before it wrote any.
 
-    Raises ConfigError, of the setting that gave the folder, if it cannot be read.
+    Raises a ConfigError of the `setting` that gave the folder if it cannot be read.
     """
     path = config_file(folder, 0)
     try:
         # Without the checkpoints: there may be many, of many ranks.
-        begun = _segments_of(folder.iterdir())
+        begun = _segment_numbers(folder.iterdir())
         if not begun and not (folder / "checkpoints").exists():
             return None
         numbers = [number for number in begun if os.path.lexists(config_file(folder, number))]
@@ -340,7 +342,7 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
 
 
 def trained_config(folder: Path, setting: str) -> TrainConfig:
-    """The configuration of a run that has a policy. Raises ConfigError, of the setting that gave the folder."""
+    """Read the configuration of a run that has a policy. Raises a ConfigError of the `setting` that gave the folder."""
     run_id_of(folder, setting)
     if (config := saved_config(folder, setting)) is None:
         raise ConfigError.because(setting, f"{folder} was killed before training began; it has no policy")

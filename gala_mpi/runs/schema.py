@@ -59,27 +59,27 @@ class TableSchema:
     chunk_bytes: int = CHUNK_BYTES
 
     def dtype(self, sketch_dimension: int) -> np.dtype[np.void]:
-        """The row's compound type."""
+        """Return the compound type of a row."""
         fields = [(c.name, _stored(c.type), (sketch_dimension,) if c.name == "sketch" else ()) for c in self.columns]
         return np.dtype(fields)
 
     def units(self) -> str:
-        """JSON: column -> unit."""
+        """Return the unit of each column as a JSON object."""
         return json.dumps({column.name: column.unit for column in self.columns})
 
 
 def _stored(kind: str) -> np.dtype[Any]:
-    """The type in the file; of text, with the word that it is UTF-8."""
+    """Return a column's type in the file, in which text is marked as UTF-8."""
     return h5py.string_dtype("utf-8", int(kind[1:])) if kind.startswith("S") else np.dtype(kind)
 
 
 def text(value: str) -> bytes:
-    """Text for a column: shorter than TEXT_BYTES, as a zero ends it, and cut between two letters."""
+    """Encode a text for a column: shorter than TEXT_BYTES, since a zero ends it, and cut between two letters."""
     return value.encode("utf-8", "replace")[: TEXT_BYTES - 1].decode("utf-8", "ignore").encode()
 
 
 def stored_name(name: object) -> bytes:
-    """A user's name of a metric for the column `name`. Raises ValueError rather than cut it, which could merge two."""
+    """Encode a user's name of a metric. Raises ValueError rather than cut it, which could merge two."""
     if not isinstance(name, str) or not name.isprintable() or not 0 < len(name.encode()) < NAME_BYTES:
         raise ValueError(f"{name!r} cannot name a metric; use printable text of 1 to {NAME_BYTES - 1} bytes in UTF-8")
     return name.encode()
@@ -106,7 +106,7 @@ LEARNED = tuple(column.name for column in _OF_ALGORITHM)
 """The columns of `updates` that an algorithm may fill."""
 
 EVENTS = {
-    "resumed": "this rank goes on with a run",
+    "resumed": "this rank resumes a run",
     "checkpoint": "it has written one; of those at the default interval, one in 300 s is noted",
     "lost": "a rank has not been heard of for --neighbour-timeout-s",
     "back": "that rank is heard again",
@@ -195,7 +195,7 @@ TABLES = (
         (
             *_WHEN,
             _TOTAL_STEPS,
-            Column("episodes", "<i8", "1", "episodes that were played"),
+            Column("episodes", "<i8", "1", "episodes that were evaluated"),
             Column("mean_return", "<f8", "reward", "mean of their returns"),
             Column("std_return", "<f8", "reward", "standard deviation of their returns"),
             Column("mean_length", "<f8", "steps", "mean of their lengths"),
@@ -318,7 +318,7 @@ READING = {
     "staleness": "0 or 1 in most rows. Bad: it grows without an end",
     "message_age_s": "about the time of an update. Bad: that of many. Slightly below 0 where clocks differ",
     "neighbour_distance": "levels off, far below the parameters' norm. Bad: it grows: the ranks drift apart",
-    "episode_return": "rises, with noise. Bad: it stays at the level of random play, or falls for good",
+    "episode_return": "rises, with noise. Bad: it stays at the level of random actions, or falls for good",
     "value": "as your environment or callback defines it. Bad: not finite: means and curves leave it out",
     "total_steps": "rises; of evaluations about `--eval-every` apart. Bad: much further: they take longer than that",
     "share": "rises to 1 within each update. Bad: it stands still for longer than a step takes",
@@ -345,7 +345,7 @@ READING = {
     "host_swap_bytes": "0, or steady. Bad: it grows: all ranks of the host become slow",
     "utilisation": "near 1. Bad: far below: more ranks or simulators can share the GPU",
     "memory_bytes": "steady, and below the GPU's memory. Bad: it grows all the time",
-    "power_w": "steady. Bad: it falls while the run goes on: the GPU waits, or is too hot",
+    "power_w": "steady. Bad: it falls during the run: the GPU waits, or is too hot",
     "energy_j": "grows steadily. Bad: it grows while no steps are taken",
 }
 """What good and bad values of a column look like: of each column that measures something."""

@@ -12,7 +12,7 @@ from typing import Any
 from gala_mpi.formats import LEASE_FORMAT, RUN_FORMAT, JsonFile, NewerFormatError
 from gala_mpi.runs.checkpoint import LARGEST_COUNT
 from gala_mpi.runs.lease import LEASE_FILE
-from gala_mpi.runs.reader import Begin, DamagedError, Header, NewerRunError, RunError, read_file, read_header
+from gala_mpi.runs.reader import Begin, DamagedError, Header, NewerRunError, RunError, read_header, read_metrics_file
 from gala_mpi.runs.run_folder import RUN_FILE, metrics_files, segments_with_metrics
 
 # At most this many missing or damaged files are named.
@@ -83,7 +83,7 @@ def segments_of(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
         headers: dict[int, Header] = {}
         for rank, path in files.items():
             try:
-                headers[rank] = read_file(path, partial(read_header, path))
+                headers[rank] = read_metrics_file(path, partial(read_header, path))
             except DamagedError as error:
                 damaged.append(error)
         if not headers:

@@ -25,15 +25,16 @@ def read_signals(run: Path) -> Signals:
 
 
 def unreadable(run: Path, reason: str) -> UsageError:
-    """The error of a file that is damaged, or does not fit the run's spaces."""
-    remedy = "without that file the run opens, but has no names, units or control period"
-    return UsageError(f"{run / SIGNALS_FILE} cannot be read ({reason}); {remedy}")
+    """Make the error for a file of signals that is damaged, or does not fit the run's spaces."""
+    hint = "without that file the run opens, but has no names, units or control period"
+    return UsageError(f"{run / SIGNALS_FILE} cannot be read ({reason}); {hint}")
 
 
 def compare_signals(own: Signals, run: Path, setting: str) -> list[str]:
-    """Warnings on what the run's numbers meant otherwise, where both sides say. `setting` is what names the run.
+    """Return a warning for each difference between these signals and the run's, where both sides name them.
 
-    Raises ConfigError if the same signals have another order, which cannot be meant, and UsageError.
+    `setting` is the option that names the run. Raises UsageError, and ConfigError if the same signals have another
+    order, which cannot be meant.
     """
     stored = read_signals(run)
     changes = []

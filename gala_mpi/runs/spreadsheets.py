@@ -10,5 +10,5 @@ NUMBER = re.compile(r"-\d+\.?\d*(e[-+]?\d+)?")
 
 
 def as_cell(value: object) -> object:
-    """A text with an apostrophe before what would be a formula. Numbers stay as they are."""
+    """Put an apostrophe before what a spreadsheet would evaluate as a formula. Numbers stay as they are."""
     return FORMULA.sub("'", value) if isinstance(value, str) and not NUMBER.fullmatch(value) else value

@@ -2,7 +2,7 @@
 
 Such a run loses no step whose transition is on disk, however old its checkpoints are. Each step then counts towards the
 budget, and so do the episodes, updates and training time that the metrics record up to it. A resume, `status`, `watch`
-and a dry run all count by this module. All is local.
+and a dry run all count by this module.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import h5py
 import numpy as np
 
 from gala_mpi.runs.checkpoint import LARGEST_COUNT, LARGEST_SUM, Facts
-from gala_mpi.runs.reader import RunError, StoredTable, predates, read_file, read_header
+from gala_mpi.runs.reader import RunError, StoredTable, predates, read_header, read_metrics_file
 from gala_mpi.runs.run_folder import metrics_files, stored_rank_file
 from gala_mpi.runs.summary import MOST_EPISODES
 from gala_mpi.runs.transitions import StoredFile, examine, transition_files
@@ -38,7 +38,7 @@ class Listing:
 
     @classmethod
     def of(cls, folder: Path) -> Listing:
-        """List the folder. The metrics tell of a rank whose transitions were deleted."""
+        """List the folder. The metrics reveal a rank whose transitions were deleted."""
         paths = transition_files(folder)
         highest = dict(paths.keys())
         sizes = {segment: 1 + max([rank, *metrics_files(folder, segment)]) for segment, rank in highest.items()}
@@ -84,22 +84,26 @@ def stored_progress(
     examine_file: Callable[[Path], StoredFile | None] = examine,
     for_each_rank: ForEachRank = _one_by_one,
 ) -> StoredProgress:
-    """How far the stored steps have taken a run. Raises UsageError for transitions of a newer format.
+    """Find out how far the stored steps have taken a run. Raises UsageError for transitions of a newer format.
 
-    A job may share the reading out through `for_each_rank`, which gets a function of the rank and the number of ranks.
+    An algorithm that learns from a replay loses no step whose transition is on disk, however old its checkpoints are.
+    Each such step counts towards the budget, and so do the episodes, updates and training time that the metrics record
+    up to it.
+
+    A job may share out the reading through `for_each_rank`, which gets a function of the rank and the number of ranks.
     """
-    found = StoredProgress()
+    progress = StoredProgress()
     steps = 0
     for segment, size in reversed(listing.sizes.items()):
         ranks = for_each_rank(partial(_of_rank, listing, examine_file, segment), size)
         steps += sum(rank.stored_steps for rank in ranks)
-        if not found.ranks and any(rank.size for rank in ranks):
-            found = StoredProgress(segment=segment, ranks=tuple(ranks))
+        if not progress.ranks and any(rank.size for rank in ranks):
+            progress = StoredProgress(segment=segment, ranks=tuple(ranks))
         # Earlier segments are needed only if the metrics do not say what this one began with.
         if all(rank.size == size for rank in ranks):
             steps += sum(rank.begin_steps for rank in ranks)
             break
-    return replace(found, steps=steps)
+    return replace(progress, steps=steps)
 
 
 def _of_rank(
@@ -110,7 +114,7 @@ def _of_rank(
     stored_steps = stored.count + stored.skipped if stored else 0
     metrics = stored_rank_file(listing.folder, rank, segment)
     try:
-        return read_file(metrics, partial(_read_progress, metrics, stored_steps))
+        return read_metrics_file(metrics, partial(_read_progress, metrics, stored_steps))
     except RunError:
         return RankProgress(stored_steps)
 
@@ -133,20 +137,26 @@ def _read_progress(path: Path, stored_steps: int, file: h5py.File) -> RankProgre
 
 
 def _rows_up_to(table: StoredTable, column: str, limit: int) -> int:
-    """The number of rows in which an ascending column is at most `limit`."""
+    """Count the rows in which an ascending column is at most `limit`."""
     return bisect.bisect_right(
         range(table.length), limit, key=lambda row: table.read((column,), slice(row, row + 1))[column][0]
     )
 
 
 def with_records_since(facts: Facts, folder: Path, segment: int, update: int) -> Facts:
-    """A checkpoint's facts, with the episodes and sums that its rank has recorded up to an `update` of a `segment`.
+    """Add to a checkpoint's metadata the episodes and sums that its rank has recorded since.
 
-    Metrics that cannot be read are left out.
+    Args:
+        facts: The checkpoint's metadata.
+        folder: The run's folder. Metrics that cannot be read are left out.
+        segment: The last segment to read.
+        update: The last update to count.
     """
     for number in range(facts.segment, segment + 1):
         with contextlib.suppress(RunError):
-            facts = read_file(stored_rank_file(folder, facts.rank, number), partial(_read_records, facts, update))
+            facts = read_metrics_file(
+                stored_rank_file(folder, facts.rank, number), partial(_read_records, facts, update)
+            )
     return facts
 
 
@@ -168,7 +178,7 @@ def _read_records(facts: Facts, update: int, file: h5py.File) -> Facts:
 def _newer_sums(
     table: StoredTable, sums: dict[str, float], after: int, update: int, suffix: str = ""
 ) -> dict[str, float]:
-    """`sums`, as the table's last row from `after` to `update` has them. Their columns' names end in `suffix`."""
+    """Update `sums` from the table's last row between `after` and `update`. Their columns' names end in `suffix`."""
     count = _rows_up_to(table, "update", update)
     if count <= _rows_up_to(table, "update", after):
         return sums

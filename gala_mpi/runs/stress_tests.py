@@ -22,19 +22,25 @@ DEFEATS = (WORSE, FAILS_MORE)
 
 
 def listed(names: Sequence[str]) -> str:
-    """At least one name, as in "a, b and c"."""
+    """Join one or more names, as in "a, b and c"."""
     *others, last = names
     return f"{', '.join(others)} and {last}" if others else last
 
 
 @dataclass(frozen=True)
 class Row:
-    """The mean return of each player under one disturbance, and the first player's `outcomes` against its baselines.
+    """The results under one disturbance or operating condition.
 
-    Both are empty if it was `skipped`, which says why. Those of a `family` follow each other, the mildest first.
-    `failure` names the players that met an error, and the first error. Both are empty then too, except in
-    format 1. `steps` is the duration of an operating condition's episodes, or 0 if that is not known. A `note` is what
-    its label leaves unsaid. `failed_episodes` counts those of the first player in which the plant failed.
+    Attributes:
+        family: The kind of disturbance. Rows of one family follow each other, the mildest first.
+        label: Its name in a table.
+        returns: The mean return of each controller. It is empty if the row was skipped, or, since format 2, failed.
+        outcomes: The first controller's outcome against each baseline; empty where `returns` is.
+        skipped: Why the row was not evaluated.
+        failure: The controllers that met an error, and the first error.
+        steps: The duration of an operating condition's episodes, or 0 if that is not known.
+        note: What the label leaves unsaid.
+        failed_episodes: The first controller's episodes in which the plant failed.
     """
 
     family: str
@@ -50,9 +56,10 @@ class Row:
 
 @dataclass(frozen=True)
 class StressTest:
-    """The first of the `players` is judged against the last ones, its baselines. The first condition is undisturbed.
+    """A table of returns under disturbances, whose first row is undisturbed.
 
-    `checkpoints` and `changes` are those of a `Comparison`.
+    `players` names the controllers: the first is judged against the last ones, its baselines. `checkpoints` and
+    `changes` mean the same as in a `Comparison`.
     """
 
     file: ClassVar[str] = "stress.json"
@@ -68,18 +75,18 @@ class StressTest:
     changes: str = ""
 
     def title(self, row: Row) -> str:
-        """What a table calls the row."""
+        """Return what a table calls the row."""
         return row.label
 
     def baselines_with(self, condition: Row, *outcomes: str) -> list[str]:
-        """The baselines against which the first player has one of these outcomes."""
+        """List the baselines against which the judged controller has one of these outcomes."""
         baselines = self.players[len(self.players) - len(condition.outcomes) :]
         return [name for name, own in zip(baselines, condition.outcomes, strict=True) if own in outcomes]
 
     def verdict(self, condition: Row) -> str:
-        """The gravest outcome of a condition, in words."""
+        """Put the gravest outcome of a condition into words."""
         if condition.skipped:
-            return f"not played: {condition.skipped}"
+            return f"skipped: {condition.skipped}"
         if condition.failure:
             return "unknown: an episode failed"
         for outcome, words in VERDICTS.items():
@@ -88,15 +95,18 @@ class StressTest:
         return "ahead" if condition.outcomes else ""
 
     def notes(self) -> list[str]:
-        """The rows' notes, each once."""
+        """List the rows' notes, each once."""
         return list(dict.fromkeys(one.note for one in self.conditions if one.note))
 
     def failures(self) -> list[str]:
-        """A line for each condition under which an episode failed."""
+        """Return a line for each condition under which an episode failed."""
         return [f"With {one.label}, an episode failed for {one.failure}" for one in self.conditions if one.failure]
 
     def first_defeats(self) -> list[str]:
-        """For each baseline that the first player falls behind: the mildest disturbance of each family that does it."""
+        """Return a line for each baseline that the judged controller falls behind.
+
+        It names the mildest disturbance of each family under which that happens.
+        """
         undisturbed, *others = self.conditions
         lines = []
         for name in dict.fromkeys(name for one in self.conditions for name in self.baselines_with(one, *DEFEATS)):
@@ -138,6 +148,6 @@ def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
 
 
 def _fits(row: Row, controllers: int) -> bool:
-    """Tell whether a row has a return for each controller unless it has a reason not to, and valid outcomes."""
+    """Return whether a row has a return for each controller unless it has a reason not to, and valid outcomes."""
     counts = (0, controllers) if row.failure else (0 if row.skipped else controllers,)
     return len(row.returns) in counts and len(row.outcomes) < controllers and set(row.outcomes) <= {BETTER, *VERDICTS}

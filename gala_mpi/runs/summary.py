@@ -26,8 +26,8 @@ from gala_mpi.runs.reader import (
     StoredTable,
     last_rows,
     predates,
-    read_file,
     read_header,
+    read_metrics_file,
 )
 from gala_mpi.runs.run_folder import metrics_files, stored_rank_file
 
@@ -86,12 +86,12 @@ class RankSummary:
 
     @property
     def time_s(self) -> float:
-        """The training time of its last count."""
+        """The training time of the rank's last count."""
         return float(self.counts["time_s"].max(initial=self.header.begin.time_s))
 
     @property
     def steps(self) -> int:
-        """Its agent steps, those before this segment included."""
+        """The rank's agent steps, those before this segment included."""
         return int(self.counts["agent_steps"].max(initial=self.header.begin.agent_steps))
 
     @property
@@ -101,7 +101,7 @@ class RankSummary:
         return signal.Signals[name].value if name in signal.Signals.__members__ else 0
 
     def ended_at(self, update: int) -> bool:
-        """Tell whether the rank ended in order at this update, and did not diverge after its last checkpoint."""
+        """Return whether the rank ended in order at this update, and did not diverge after its last checkpoint."""
         newest_first = reversed(self.events[["kind", "update"]].tolist())
         since_checkpoint = dict(takewhile(lambda event: event[0] != b"checkpoint", newest_first))
         return self.closed and since_checkpoint.get(b"ended") == update and b"diverged" not in since_checkpoint
@@ -146,7 +146,7 @@ def summarise_rank(
             reward_per_step=_last(scalars["value"][scalars["name"] == b"reward_per_step"]),
         )
 
-    return read_file(path, summarise, tries)
+    return read_metrics_file(path, summarise, tries)
 
 
 def summarise_ranks(folder: Path, segment: int) -> Iterator[RankSummary]:
@@ -178,7 +178,7 @@ def _sample_file(path: Path) -> tuple[Header, Rows, Rows]:
         episodes = _sample(file, "episodes", "episode_return", EPISODES_PER_PLACE)
         return read_header(path, file), _distinct_counts(counts), episodes
 
-    return read_file(path, sample, tries=1)
+    return read_metrics_file(path, sample, tries=1)
 
 
 def _sample(file: h5py.File, name: str, column: str, per_place: int) -> Rows:

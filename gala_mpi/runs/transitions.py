@@ -1,4 +1,4 @@
-"""Stored transitions: an HDF5 file for each rank and start of a run. See docs/reference/formats.md. Local."""
+"""Stored transitions: an HDF5 file for each rank and start of a run. docs/reference/formats.md describes it."""
 
 from __future__ import annotations
 
@@ -42,15 +42,31 @@ def _checksums(stored: Rows) -> list[int]:
 
 
 class TransitionFile(TableFile):
-    """The new file of a `rank` in a `segment` of a `run`. `about` describes its rows, in JSON. Raises OSError.
+    """A rank's new file of transitions. Any thread may `append`; those that flush must take turns.
 
-    Any thread may `append`. Those that flush must take turns.
+    Args:
+        run: The run's folder.
+        segment: The number of this start.
+        rank: The rank that writes.
+        row: The type of a transition.
+        about: JSON values that describe the rows.
+        flush_every_s: The interval of `flush_if_due`.
+
+    Raises:
+        OSError: The file cannot be created.
     """
 
-    complaint = "transitions cannot be written"
+    failure_text = "transitions cannot be written"
 
     def __init__(
-        self, run: Path, segment: int, rank: int, row: np.dtype[np.void], about: Mapping[str, Any], flush_every_s: float
+        self,
+        run: Path,
+        segment: int,
+        rank: int,
+        row: np.dtype[np.void],
+        about: Mapping[str, Any],
+        *,
+        flush_every_s: float,
     ) -> None:
         self.row = np.dtype([*row.descr, ("checksum", CHECKSUM)])
         self._about = about
@@ -72,7 +88,7 @@ class TransitionFile(TableFile):
         return max(KEPT_BYTES // (self.row.itemsize + 100), 1)
 
     def flush(self) -> bool:
-        """Write all that has been appended. False, with a warning, if that failed."""
+        """Write all that has been appended. Returns False, after a warning, if that failed."""
         if new := b"".join(self._new.popleft().tobytes() for _ in range(len(self._new))):
             plain = np.frombuffer(new, np.uint8).reshape(-1, self.row.itemsize - CHECKSUM.itemsize)
             stored = np.pad(plain, ((0, 0), (0, CHECKSUM.itemsize))).view(self.row)[:, 0]
@@ -86,7 +102,7 @@ class TransitionFile(TableFile):
 
 @dataclass(frozen=True)
 class StoredFile:
-    """A file, with the number of its rows and of its `skipped` steps when it was opened."""
+    """A file of transitions, with the number of its rows and of its `skipped` steps when it was opened."""
 
     path: Path
     about: dict[str, Any]
@@ -95,11 +111,11 @@ class StoredFile:
     format: int
 
     def before(self, share: float) -> int:
-        """The number of rows before the newest `share` of them."""
+        """Count the rows before the newest `share` of them."""
         return int(self.count * (1 - share))
 
     def chunks(self, first: int = 0) -> Iterator[Rows]:
-        """The valid rows from `first` on, with their checksums. Damaged ones get a warning."""
+        """Yield the valid rows from `first` on, with their checksums. Damaged ones get a warning."""
         missing = self.count - first
         with contextlib.suppress(*UNREADABLE), growing_file(self.path, cut=True) as (file, _):
             table = file[TABLE]
@@ -118,13 +134,15 @@ Stored = StoredFile
 
 
 def transition_files(run: Path) -> dict[tuple[int, int], Path]:
-    """Those of a run, in order, by segment and rank."""
+    """List a run's files of transitions, in order, by segment and rank."""
     names = filter(None, (FILE_NAME.fullmatch(path.name) for path in run.glob(f"{FOLDER}/*.h5")))
     return dict(sorted(((int(name[1]), int(name[2])), run / FOLDER / name[0]) for name in names))
 
 
 def examine(path: Path) -> StoredFile | None:
-    """What a file holds; None, with a warning, if it cannot be opened. Raises UsageError if its format is newer."""
+    """Read what a file holds; None, after a warning, if it cannot be opened. Raises UsageError if its format
+    is newer.
+    """
     try:
         with growing_file(path, cut=True) as (file, _):
             version = int(file.attrs["format"])

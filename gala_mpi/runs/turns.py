@@ -29,13 +29,17 @@ def checkpoint_interval_s(cost_s: float, size: int, nbytes: int) -> float:
 
 
 def turn_s(rank: int, size: int, nbytes: int, longest_s: float) -> float:
-    """Seconds to the turn of a rank where all begin to write `nbytes` each: as if one wrote after the other.
+    """Return how long a rank waits when all begin to write a checkpoint, as if one wrote after the other.
 
-    At TOGETHER_BYTES_PER_S, which a few ranks do not notice; of many ranks the last one waits `longest_s` at most.
+    Args:
+        rank: The rank that asks.
+        size: The ranks of the job.
+        nbytes: The size of a checkpoint. They write at TOGETHER_BYTES_PER_S, which a few ranks do not notice.
+        longest_s: The longest wait of the last rank.
     """
     return min(size * nbytes / TOGETHER_BYTES_PER_S, longest_s) * rank / size
 
 
 def next_turn_s(time_s: float, every_s: float, phase: float) -> float:
-    """When a rank's turn comes next in intervals of `every_s`, of which it has its turn at the share `phase`."""
+    """Return when a rank's turn comes next. It has one in each interval of `every_s`, at the share `phase` of it."""
     return (math.floor(time_s / every_s - phase) + 1 + phase) * every_s

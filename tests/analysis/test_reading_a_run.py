@@ -19,7 +19,7 @@ from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import scores
 from gala_analysis.efficiency import cost
 from gala_analysis.events import events
-from gala_analysis.health import tell
+from gala_analysis.health import print_events
 from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
 from gala_analysis.staleness import distribution, neighbours, oldest
@@ -84,7 +84,7 @@ def test_each_start_has_its_own_signal_and_a_resume_counts_once(twice_stopped, c
     found, _ = events(twice_stopped)
     spans = found[(found["kind"] == "signal") & (found["rank"] == 0)][["begin_s", "end_s"]]
     assert spans.to_numpy().tolist() == [[10, 10], [20, 20]]
-    tell("run", found)
+    print_events("run", found)
     assert "1 resumed" in capsys.readouterr().out.splitlines()[0]
 
 

@@ -207,7 +207,7 @@ from gala_mpi.runs.transitions import TransitionFile
 folder, values = Path(sys.argv[1]), np.arange(1024, dtype=np.float32)
 recorder = Recorder(folder / "metrics.h5", {}, RecordConfig(), seed=1)
 rows = np.zeros(10, [("values", "<f4", 1024)])
-transitions = TransitionFile(folder, 0, 0, rows.dtype, {}, 1.0)
+transitions = TransitionFile(folder, 0, 0, rows.dtype, {}, flush_every_s=1.0)
 for flush in range(250):
     for _ in range(10):
         recorder.append_in_order("sketches", 0.0, flush, 0, values)

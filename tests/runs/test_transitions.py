@@ -72,7 +72,7 @@ def test_rows_wait_while_the_disk_is_full(tmp_path, monkeypatch, caplog):
         raise OSError(errno.ENOSPC, "No space left")
 
     rows, spaces = recorded(tmp_path / "a", 9)
-    file = TransitionFile(tmp_path, 0, 0, spaces.row, spaces.described, 5)
+    file = TransitionFile(tmp_path, 0, 0, spaces.row, spaces.described, flush_every_s=5)
     file.append(rows[:4])
     file.flush()
     with monkeypatch.context() as patch:

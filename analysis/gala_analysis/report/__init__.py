@@ -25,19 +25,20 @@ OUT = "folder for report.html, or the page's own name, which ends in .html; by d
 
 
 def main(arguments: Sequence[str]) -> None:
-    """The command line."""
+    """Run the command."""
     args = options("report", __doc__, out=OUT).parse_args(arguments)
     folder = args.out or args.runs[0]
     name = "report.html"
     if folder.suffix.lower() == ".html" and not folder.is_dir():
-        folder, name = folder.parent, folder.name
+        name = folder.name
+        folder = folder.parent
     runs = read_runs(args)
     if args.by:
         warn_of_mixed_tasks(runs)
     path = output(folder, name)
-    found = [find(given.run, str(given), given.group) for given in runs]
-    path.write_text(page(found), "utf-8")
-    for one in found:
+    all_findings = [find(given.run, str(given), given.group) for given in runs]
+    path.write_text(page(all_findings), "utf-8")
+    for one in all_findings:
         say(f"{one.name}:")
         for _, _, answer in questions([one]):
             verdict = answer(one)

@@ -1,6 +1,6 @@
 """What the report says and draws of the baselines that `gala-mpi eval --baseline` has compared a run with.
 
-A comparison counts only if it was played on the run's own environment by the run's policy, and the run has not trained
+A comparison counts only if it was evaluated on the run's own environment by the run's policy, and the run has not trained
 since. The others are listed with the reason, but are neither judged nor drawn.
 """
 
@@ -28,25 +28,27 @@ HEADS = {
 }
 
 
-def flaw(found: Findings, one: Comparison) -> str:
-    """Why a comparison does not describe the run as it is now; empty if it does."""
-    return found.flaw_of(one.changes, one.checkpoints, one.policy)
+def flaw(findings: Findings, one: Comparison) -> str:
+    """Say why a comparison does not describe the run as it is now; empty if it does."""
+    return findings.mismatch(one.changes, one.checkpoints, one.policy)
 
 
-def current(found: Findings) -> list[Comparison]:
-    """One comparison for each baseline. Greedy actions, which export writes, count first; then more episodes."""
+def current(findings: Findings) -> list[Comparison]:
+    """Choose one comparison for each baseline. Greedy actions, which export writes, count first; then more episodes."""
     valid = sorted(
-        (one for one in found.comparisons if not flaw(found, one)), key=lambda one: (one.greedy, one.episodes)
+        (one for one in findings.comparisons if not flaw(findings, one)), key=lambda one: (one.greedy, one.episodes)
     )
     return list({one.baseline: one for one in valid}.values())
 
 
-def beats(found: Findings) -> Verdict:
-    """Whether the policy's mean return is above that of each baseline, with 95 % confidence."""
-    if found.comparisons_fault:
-        return Verdict("unknown", "The comparison cannot be read", found.comparisons_fault)
-    if not (valid := current(found)):
-        why = f"The last one does not count: {flaw(found, found.comparisons[-1])}. " if found.comparisons else ""
+def beats(findings: Findings) -> Verdict:
+    """Judge whether the policy's mean return is above that of each baseline, with 95 % confidence."""
+    if findings.comparisons_fault:
+        return Verdict("unknown", "The comparison cannot be read", findings.comparisons_fault)
+    if not (valid := current(findings)):
+        why = (
+            f"The last one does not count: {flaw(findings, findings.comparisons[-1])}. " if findings.comparisons else ""
+        )
         return Verdict("unknown", "There is no current comparison", f"{why}{AGAIN}.")
     judged = {kind: [one for one in valid if one.outcome == kind] for kind in HEADS}
     kind = next(kind for kind in HEADS if judged[kind])
@@ -70,26 +72,28 @@ def beats(found: Findings) -> Verdict:
     )
 
 
-def warnings(found: Findings) -> list[str]:
+def warnings(findings: Findings) -> list[str]:
     """List the warnings of the evaluations since the run last trained."""
-    run = found.run.folder
+    run = findings.run.folder
     try:
         return read_eval_warnings(run, checkpoints_mark(run))
     except (OSError, ValueError) as error:
         return [f"{EVAL_WARNINGS_FILE} cannot be read ({first_line(error)})"]
 
 
-def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """The question on baselines, if some run was compared with any."""
-    compared = any(found.comparisons or found.comparisons_fault for found in all_found)
+def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """Return the question on baselines, if some run was compared with any."""
+    compared = any(findings.comparisons or findings.comparisons_fault for findings in all_findings)
     return [("learning", "Does it beat the baselines?", beats)] if compared else []
 
 
-def table(found: Findings) -> Iterator[tuple[str, ...]]:
-    """A row for each stored comparison: baseline, its return, policy, its return, episodes, difference and outcome."""
+def table(findings: Findings) -> Iterator[tuple[str, ...]]:
+    """Make a row for each stored comparison: baseline, its return, policy, its return, episodes, difference and
+    outcome.
+    """
     words = {BETTER: "the policy is better", WORSE: "the policy is worse", FAILS_MORE: "the policy fails more often"}
-    for one in sorted(found.comparisons, key=lambda one: bool(flaw(found, one))):
-        why = flaw(found, one)
+    for one in sorted(findings.comparisons, key=lambda one: bool(flaw(findings, one))):
+        why = flaw(findings, one)
         yield (
             *(one.baseline, rounded(one.baseline_return)),
             *(f"{one.policy}, update {one.update:,}, {_kind(one)}", rounded(one.policy_return)),
@@ -98,19 +102,19 @@ def table(found: Findings) -> Iterator[tuple[str, ...]]:
         )
 
 
-def levels(all_found: Sequence[Findings], end: float) -> list[dict[str, Any]]:
-    """Series for a figure of returns whose axis goes to `end`: a level for each baseline, and a dot for the policy."""
+def levels(all_findings: Sequence[Findings], end: float) -> list[dict[str, Any]]:
+    """Make series for a figure of returns up to `end`: a level for each baseline, and a dot for the policy."""
     series: dict[tuple[str, float], dict[str, Any]] = {}
-    for found in all_found:
-        whose = f" ({found.name})" if len(all_found) > 1 else ""
-        for one in current(found):
+    for findings in all_findings:
+        whose = f" ({findings.name})" if len(all_findings) > 1 else ""
+        for one in current(findings):
             level = {"name": f"baseline {one.baseline}{whose}", "x": [0, end], "dash": "5 4", "thin": True}
             # Runs that share an environment and seeds share their baselines.
             series.setdefault((one.baseline, one.baseline_return), level | {"y": numbers([one.baseline_return] * 2)})
-        for one in current(found) if len(all_found) == 1 else ():
+        for one in current(findings) if len(all_findings) == 1 else ():
             dot = {"name": f"evaluated policy, {_kind(one)}", "x": [end], "y": numbers([one.policy_return])}
             series[f" {_kind(one)}", 0] = dot
-    first = min(len(all_found), 6)
+    first = min(len(all_findings), 6)
     return [one | {"colour": f"c{first + number % (7 - first)}"} for number, one in enumerate(series.values())]
 
 

@@ -12,18 +12,18 @@ from gala_mpi.runs.condition_tests import UNSEEN
 AGAIN = "Run gala-mpi eval with --baseline."
 
 
-def holds(found: Findings) -> Verdict:
-    """Whether the policy stays ahead of its baselines in all conditions."""
-    test = found.condition_test
+def holds(findings: Findings) -> Verdict:
+    """Judge whether the policy stays ahead of its baselines in all conditions."""
+    test = findings.condition_test
     if test is None:
-        return Verdict("unknown", "No conditions were evaluated", f"{found.condition_fault} {AGAIN}".strip())
-    if why := found.flaw_of(test.changes, test.checkpoints, test.players[0]):
+        return Verdict("unknown", "No conditions were evaluated", f"{findings.condition_fault} {AGAIN}".strip())
+    if why := findings.mismatch(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current evaluation", f"The last one does not count: {why}. {AGAIN}")
     worst = test.worst_line()
     if failures := test.failures():
         return Verdict("bad", "Episodes fail in a condition", "; ".join([*failures, *test.first_defeats()]))
     if not test.conditions[0].outcomes:
-        return Verdict("unknown", "The conditions were played without a baseline", f"{worst} {AGAIN}")
+        return Verdict("unknown", "The conditions were evaluated without a baseline", f"{worst} {AGAIN}")
     if defeats := test.first_defeats():
         return Verdict("bad", "It falls behind a baseline", " ".join([*defeats, worst]))
     if unclear := [one.label for one in test.conditions if set(one.outcomes) - {BETTER}]:
@@ -33,7 +33,7 @@ def holds(found: Findings) -> Verdict:
     return Verdict("good", "It stays ahead of the baselines", worst)
 
 
-def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """The question on conditions, if some run was evaluated in several."""
-    is_tested = any(found.condition_test or found.condition_fault for found in all_found)
+def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """Return the question on conditions, if some run was evaluated in several."""
+    is_tested = any(findings.condition_test or findings.condition_fault for findings in all_findings)
     return [("learning", "Does it hold in every operating condition?", holds)] if is_tested else []

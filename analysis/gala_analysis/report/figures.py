@@ -33,40 +33,47 @@ POINTS = 400
 BANDS = 50
 
 
-def figures(all_found: Sequence[Findings]) -> dict[str, Figure]:
-    """All figures by name; those of one run end in its number among `all_found`."""
-    last_s = max(found.last_s for found in all_found)
+def figures(all_findings: Sequence[Findings]) -> dict[str, Figure]:
+    """Make all figures, by name. The name of a single run's figure ends in that run's number."""
+    last_s = max(findings.last_s for findings in all_findings)
     unit_s, label = clock(last_s)
     time = {"axis": "time", "x": label, "from": 0, "to": last_s / unit_s}
-    most = max((found.curve["agent_steps"].max() for found in all_found if len(found.curve)), default=0)
+    most = max((findings.curve["agent_steps"].max() for findings in all_findings if len(findings.curve)), default=0)
     steps, count = (1e6, "millions") if most > 2e6 else (1e3, "thousands")
     along = {"x": f"agent steps of all ranks ({count})", "from": 0}
     made = {
-        "learning-steps": learning(all_found, "agent_steps", steps, along),
-        "learning-time": learning(all_found, "time_s", unit_s, {**time, "height": SMALL}),
-        "speed": speed(all_found, unit_s, time),
-        "radius": radius(all_found, unit_s, time),
-        "diversity": diversity(all_found, unit_s, time),
-        "ages": ages(all_found, unit_s, time),
+        "learning-steps": learning(all_findings, "agent_steps", steps, along),
+        "learning-time": learning(all_findings, "time_s", unit_s, {**time, "height": SMALL}),
+        "speed": speed(all_findings, unit_s, time),
+        "radius": radius(all_findings, unit_s, time),
+        "diversity": diversity(all_findings, unit_s, time),
+        "ages": ages(all_findings, unit_s, time),
     }
-    for number, key in enumerate(metric_keys(all_found)[:PANELS]):
-        made[f"metric-{number}"] = metric(all_found, key, steps, along)
+    for number, key in enumerate(metric_keys(all_findings)[:PANELS]):
+        made[f"metric-{number}"] = metric(all_findings, key, steps, along)
     for table in SIGNALS:
-        for name in dict.fromkeys(name for found in all_found for name in found.signals.get(table, {})):
-            made[f"{table}-{name}"] = signal(all_found, table, name, unit_s, time)
-    for number, found in enumerate(all_found):
-        of_one = of_run(found, unit_s, {**time, "to": found.last_s / unit_s})
-        made |= {f"{test.subject}-{number}": stress.figure(test) for test in stress.current(found)}
-        made |= {f"prediction-{number}-{index}": panel for index, panel in enumerate(model.panels(found))}
+        for name in dict.fromkeys(name for findings in all_findings for name in findings.signals.get(table, {})):
+            made[f"{table}-{name}"] = signal(all_findings, table, name, unit_s, time)
+    for number, findings in enumerate(all_findings):
+        of_one = of_run(findings, unit_s, {**time, "to": findings.last_s / unit_s})
+        made |= {f"{test.subject}-{number}": stress.figure(test) for test in stress.current(findings)}
+        made |= {f"prediction-{number}-{index}": panel for index, panel in enumerate(model.panels(findings))}
         made |= {f"{name}-{number}": figure for name, figure in of_one.items()}
     return {name: figure for name, figure in made.items() if figure is not None}
 
 
-def learning(all_found: Sequence[Findings], along: str, unit: float, axis: Figure) -> Figure | None:
-    """The mean return of the last episodes, and what nine tenths of single ones lie between; or that of each group."""
-    series = of_groups(all_found, along, unit)
-    for number, found in enumerate(all_found if not series else ()):
-        curve = found.curve
+def learning(all_findings: Sequence[Findings], along: str, unit: float, axis: Figure) -> Figure | None:
+    """Plot the mean return and what nine tenths of single episodes lie between; or the mean return of each group.
+
+    Args:
+        all_findings: The runs.
+        along: The column of the horizontal axis.
+        unit: By what to divide that column.
+        axis: The description of that axis.
+    """
+    series = of_groups(all_findings, along, unit)
+    for number, findings in enumerate(all_findings if not series else ()):
+        curve = findings.curve
         if curve.empty:
             continue
         part = thinned(unbiased(curve), POINTS)
@@ -76,95 +83,112 @@ def learning(all_found: Sequence[Findings], along: str, unit: float, axis: Figur
         low, high = (np.interp(part.index, middles, one) for one in band.unstack().to_numpy().T)
         series.append(
             {
-                **_of_run(all_found, number, "mean return"),
+                **_of_run(all_findings, number, "mean return"),
                 "x": places(part[along] / unit),
                 "y": numbers(part["mean_return"]),
                 "low": numbers(low),
                 "high": numbers(high),
-                "seams": places(found.seams[along] / unit),
+                "seams": places(findings.seams[along] / unit),
             }
         )
     if along == "agent_steps":
-        series = _with_baselines(all_found, series)
-    unit_of = all_found[0].run.attributes("episodes")["units"].get("episode_return", "")
-    return lines(series, axis, f"episode return ({unit_of})", height=axis.get("height", 320))
+        series = _with_baselines(all_findings, series)
+    reward_unit = all_findings[0].run.attributes("episodes")["units"].get("episode_return", "")
+    return lines(series, axis, f"episode return ({reward_unit})", height=axis.get("height", 320))
 
 
-def _with_baselines(all_found: Sequence[Findings], series: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _with_baselines(all_findings: Sequence[Findings], series: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ends = [one["x"][-1] for one in series if one["x"]]
-    return [*series, *levels(all_found, max(ends))] if ends else series
+    return [*series, *levels(all_findings, max(ends))] if ends else series
 
 
-def metric_keys(all_found: Sequence[Findings]) -> list[tuple[str, str]]:
-    """Table and name of each metric of the user's. Figures go by their place here, as a name may be any text."""
-    return list(dict.fromkeys(key for found in all_found for key in found.metrics))
+def metric_keys(all_findings: Sequence[Findings]) -> list[tuple[str, str]]:
+    """List the table and name of each user metric. Figures go by their place here, since a name may be any text."""
+    return list(dict.fromkeys(key for findings in all_findings for key in findings.metrics))
 
 
-def metric(all_found: Sequence[Findings], key: tuple[str, str], unit: float, axis: Figure) -> Figure | None:
-    """One of them, with a line for each run that has it."""
+def metric(all_findings: Sequence[Findings], key: tuple[str, str], unit: float, axis: Figure) -> Figure | None:
+    """Plot a user metric, with a line for each run that has it.
+
+    Args:
+        all_findings: The runs.
+        key: The metric's table and name.
+        unit: By what to divide the steps.
+        axis: The description of the horizontal axis.
+    """
     series = []
-    for number, found in enumerate(all_found):
-        if key in found.metrics:
-            data = thinned(found.metrics[key].sort_values("agent_steps", kind="stable"))
+    for number, findings in enumerate(all_findings):
+        if key in findings.metrics:
+            data = thinned(findings.metrics[key].sort_values("agent_steps", kind="stable"))
             x = places(data["agent_steps"] / unit)
             y = numbers(data["value"])
-            series.append({**_of_run(all_found, number, "mean"), "x": x, "y": y})
+            series.append({**_of_run(all_findings, number, "mean"), "x": x, "y": y})
     if key == ("evaluations", "mean_return"):
-        series = _with_baselines(all_found, series)
+        series = _with_baselines(all_findings, series)
     return lines(series, axis, key[1], height=SMALL)
 
 
-def of_groups(all_found: Sequence[Findings], along: str, unit: float) -> list[dict[str, Any]]:
-    """A line for each group, the mean of its runs, within a band from the least of them to the greatest."""
+def of_groups(all_findings: Sequence[Findings], along: str, unit: float) -> list[dict[str, Any]]:
+    """Make a line for each group, the mean of its runs, within a band from the least of them to the greatest."""
     series = []
-    for group in dict.fromkeys(found.group for found in all_found if found.group):
-        members = [number for number, found in enumerate(all_found) if found.group == group and len(found.curve)]
+    for group in dict.fromkeys(findings.group for findings in all_findings if findings.group):
+        members = [
+            number for number, findings in enumerate(all_findings) if findings.group == group and len(findings.curve)
+        ]
         if members:
-            data = band([all_found[number].curve for number in members], along)
-            shown = {"y": "mean_return", "low": "low", "high": "high"}
-            seams = pd.concat([all_found[number].seams[along] for number in members])
+            data = band([all_findings[number].curve for number in members], along)
+            columns = {"y": "mean_return", "low": "low", "high": "high"}
+            seams = pd.concat([all_findings[number].seams[along] for number in members])
             series.append(
                 {
-                    **_of_run(all_found, members[0], ""),
+                    **_of_run(all_findings, members[0], ""),
                     "name": f"{group}: {len(members)} run{'s'[: len(members) > 1]}",
                     "x": places(data[along] / unit),
-                    **{part: numbers(data[column]) for part, column in shown.items()},
+                    **{part: numbers(data[column]) for part, column in columns.items()},
                     "seams": places(seams[seams <= data[along].iloc[-1]] / unit),
                 }
             )
     return series
 
 
-def looks(all_found: Sequence[Findings]) -> list[int]:
-    """The number of each run's colour: its own, or that of its group."""
-    groups = list(dict.fromkeys(found.group for found in all_found))
-    return [groups.index(found.group) if found.group else number for number, found in enumerate(all_found)]
+def looks(all_findings: Sequence[Findings]) -> list[int]:
+    """Choose the number of each run's colour: its own, or that of its group."""
+    groups = list(dict.fromkeys(findings.group for findings in all_findings))
+    return [groups.index(findings.group) if findings.group else number for number, findings in enumerate(all_findings)]
 
 
-def _of_run(all_found: Sequence[Findings], number: int, measure: str) -> dict[str, Any]:
-    name = all_found[number].name if len(all_found) > 1 else measure
-    look = looks(all_found)[number]
+def _of_run(all_findings: Sequence[Findings], number: int, measure: str) -> dict[str, Any]:
+    name = all_findings[number].name if len(all_findings) > 1 else measure
+    look = looks(all_findings)[number]
     return {"name": name, "colour": f"c{look % 7}", "dash": DASHES[look % len(DASHES)]}
 
 
 def label(name: str) -> str:
-    """A column's name as people read it, with its unit if it has one."""
+    """Spell a column's name as people read it, with its unit if it has one."""
     for end, unit in UNITS.items():
         name = f"{name.removesuffix(end)}{unit}" if name.endswith(end) else name
     return name.replace("_", " ")
 
 
-def signal(all_found: Sequence[Findings], table: str, name: str, unit_s: float, time: Figure) -> Figure | None:
-    """A column over the ranks, or the devices."""
+def signal(all_findings: Sequence[Findings], table: str, name: str, unit_s: float, time: Figure) -> Figure | None:
+    """Plot a column over the ranks, or the devices.
+
+    Args:
+        all_findings: The runs.
+        table: The table's name.
+        name: The column's name.
+        unit_s: The unit of the axis of time.
+        time: The description of that axis.
+    """
     one = "median device" if table == "devices" else "median rank"
     return lines(
         [
             {
-                **_of_run(all_found, number, one),
-                **_spread(found.signals[table][name], unit_s, 1e-9 if name.endswith("_bytes") else 1),
+                **_of_run(all_findings, number, one),
+                **_spread(findings.signals[table][name], unit_s, 1e-9 if name.endswith("_bytes") else 1),
             }
-            for number, found in enumerate(all_found)
-            if name in found.signals.get(table, {})
+            for number, findings in enumerate(all_findings)
+            if name in findings.signals.get(table, {})
         ],
         time,
         label(name),
@@ -181,47 +205,49 @@ def _spread(table: pd.DataFrame, unit_s: float, factor: float = 1.0) -> dict[str
     }
 
 
-def speed(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
-    """Steps per second of all ranks together."""
+def speed(all_findings: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
+    """Plot the steps per second of all ranks together."""
     series = []
-    for number, found in enumerate(all_found):
-        if len(whole := found.whole):
+    for number, findings in enumerate(all_findings):
+        if len(whole := findings.whole):
             x = places(whole["begin_s"] / unit_s)
             y = numbers(whole["steps_per_s"])
-            seams = places(found.seams["time_s"] / unit_s)
-            series.append({**_of_run(all_found, number, "all ranks"), "x": x, "y": y, "seams": seams})
+            seams = places(findings.seams["time_s"] / unit_s)
+            series.append({**_of_run(all_findings, number, "all ranks"), "x": x, "y": y, "seams": seams})
     return lines(series, time, "steps/s, all ranks", zero=True)
 
 
-def radius(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
-    """The greatest distance of a rank to the mean of all: the radius of the ball."""
+def radius(all_findings: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
+    """Plot the greatest distance of a rank to the mean of all: the radius of the ball."""
     series = []
-    for number, found in enumerate(all_found):
-        if len(found.consensus):
-            ball = found.consensus.groupby("instant").agg(time_s=("time_s", "mean"), far=("relative_distance", "max"))
+    for number, findings in enumerate(all_findings):
+        if len(findings.consensus):
+            ball = findings.consensus.groupby("instant").agg(
+                time_s=("time_s", "mean"), far=("relative_distance", "max")
+            )
             ball = thinned(ball)
             x = places(ball["time_s"] / unit_s)
             y = numbers(100 * ball["far"])
-            series.append({**_of_run(all_found, number, "furthest rank"), "x": x, "y": y})
+            series.append({**_of_run(all_findings, number, "furthest rank"), "x": x, "y": y})
     return lines(series, time, "radius (% of the parameters' norm)", zero=True)
 
 
-def diversity(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
-    """Of the ranks' updates, where mixing has not hidden it."""
+def diversity(all_findings: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
+    """Plot the diversity of the ranks' updates, where mixing has not hidden it."""
     series = []
-    for number, found in enumerate(all_found):
-        known = thinned(found.updates.assign(diversity=smooth(found.updates["diversity"])).dropna())
+    for number, findings in enumerate(all_findings):
+        known = thinned(findings.updates.assign(diversity=smooth(findings.updates["diversity"])).dropna())
         x = places(known["end_s"] / unit_s)
         y = numbers(known["diversity"])
-        series.append({**_of_run(all_found, number, "all ranks"), "x": x, "y": y})
+        series.append({**_of_run(all_findings, number, "all ranks"), "x": x, "y": y})
     return lines(series, time, "gradient diversity", zero=True, height=SMALL)
 
 
-def ages(all_found: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
-    """The age of mixed messages."""
+def ages(all_findings: Sequence[Findings], unit_s: float, time: Figure) -> Figure | None:
+    """Plot the age of mixed messages."""
     series = [
-        {**_of_run(all_found, number, "median message"), **_spread(found.ages, unit_s, 1e3)}
-        for number, found in enumerate(all_found)
-        if len(found.ages)
+        {**_of_run(all_findings, number, "median message"), **_spread(findings.ages, unit_s, 1e3)}
+        for number, findings in enumerate(all_findings)
+        if len(findings.ages)
     ]
     return lines(series, time, "age of mixed messages (ms)", zero=True)

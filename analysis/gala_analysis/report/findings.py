@@ -33,7 +33,7 @@ from gala_mpi.runs.growing_file import left_open
 from gala_mpi.runs.lease import End, LeaseError, Pulse
 from gala_mpi.runs.outcome import Outcome
 from gala_mpi.runs.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
-from gala_mpi.runs.reader import RunError, read_file
+from gala_mpi.runs.reader import RunError, read_metrics_file
 from gala_mpi.runs.stress_tests import StressTest, T, read_test
 
 WHEN = ("time_s", "update")
@@ -69,7 +69,7 @@ class Findings:
     curve: pd.DataFrame
     """`learning_curves.curve`: one row an episode, of a long run some of them."""
     seams: pd.DataFrame
-    """`learning_curves.seams`: one row a start that went on from an earlier one."""
+    """`learning_curves.seams`: one row a start that resumed from an earlier one."""
     cost: dict[str, float]
     """`efficiency.cost`."""
     speed: pd.DataFrame
@@ -114,10 +114,10 @@ class Findings:
     choice: Choice | None = None
     """The run's policy, which `eval`, `export` and `load_policy` use; None without a checkpoint."""
 
-    def flaw_of(self, changes: str, checkpoints: str, policy: str | None = None) -> str:
-        """Why an evaluation that stored these does not describe the run as it is now; empty if it does."""
+    def mismatch(self, changes: str, checkpoints: str, policy: str | None = None) -> str:
+        """Say why an evaluation that stored these does not describe the run as it is now; empty if it does."""
         if changes:
-            return f"played on another environment ({changes})"
+            return f"evaluated on another environment ({changes})"
         if self.outcome.is_running or checkpoints != self.checkpoints:
             return "the run has trained on, or its checkpoints have changed"
         if policy and self.choice and not self.choice.is_named(policy):
@@ -126,7 +126,7 @@ class Findings:
 
     @property
     def environment(self) -> str:
-        """Its id, or the command of a solver."""
+        """The environment's id, or the command of a solver."""
         command = self.settings.get("environment", {}).get("env_command")
         return f"solver {command}" if command else self.run.env_id
 
@@ -161,7 +161,7 @@ class Findings:
 
     @property
     def ranks(self) -> int:
-        """Of all starts, the most that one had."""
+        """The most ranks that any start had."""
         return max(segment.size for segment in self.run.segments)
 
     @property
@@ -179,7 +179,7 @@ class Findings:
 def find(run: Run, name: str, group: str = "") -> Findings:
     """Measure a run."""
     first, last = (
-        read_file(one.files[min(one.files)], lambda file: dict(file.attrs))
+        read_metrics_file(one.files[min(one.files)], lambda file: dict(file.attrs))
         for one in (run.segments[0], run.segments[-1])
     )
     events, alive = health.events(run)
@@ -241,7 +241,7 @@ def _choice(run: Run) -> Choice | None:
 
 
 def _stored_test(kind: type[T], run: Run) -> tuple[T | None, str]:
-    """The run's test of this kind, or else why its file cannot be read."""
+    """Read the run's test of this kind, or else say why its file cannot be read."""
     try:
         return read_test(kind, run.folder, run.run_id), ""
     except (OSError, ValueError) as error:
@@ -256,8 +256,8 @@ def _prediction(run: Run) -> tuple[StoredPrediction | None, str]:
 
 
 def signals(run: Run) -> dict[str, dict[str, pd.DataFrame]]:
-    """What `Findings.signals` has, without what was not measured."""
-    found = {}
+    """Collect `Findings.signals`, without what was not measured."""
+    by_table = {}
     for name, columns in SIGNALS.items():
         if run.rows(name):
             known = run.attributes(name)["units"]
@@ -267,19 +267,19 @@ def signals(run: Run) -> dict[str, dict[str, pd.DataFrame]]:
             else:
                 table = run.table(name, [*WHEN, *chosen], most=throughput.RECORDS)
             spreads = {column: spread(table["time_s"], table[column]) for column in chosen}
-            found[name] = {column: one for column, one in spreads.items() if one["high"].any()}
-    return found
+            by_table[name] = {column: one for column, one in spreads.items() if one["high"].any()}
+    return by_table
 
 
 def looks(run: Run, columns: Sequence[str]) -> pd.DataFrame:
-    """Rows of `devices` at even distances, as many of each device: a look has a row for each of them."""
+    """Select rows of `devices` at even distances, as many of each device: a record has a row for each of them."""
     every = max(run.rows("devices") // MOST_LOOKS, 1)
     pieces = run.pieces("devices", [*WHEN, "device", *columns])
     return pd.concat([piece[piece.groupby("device").cumcount() % every == 0] for piece in pieces])
 
 
 def spread(time_s: pd.Series, values: pd.Series) -> pd.DataFrame:
-    """The median of values in each interval, and what nine tenths of them lie between."""
+    """Compute the median of the values in each interval, and what nine tenths of them lie between."""
     known = np.isfinite(values)
     time_s = time_s[known]
     values = values[known].astype(float)

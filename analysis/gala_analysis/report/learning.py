@@ -24,29 +24,29 @@ KEPT = 0.7
 NOT_LEARNED = "It has not learned"
 
 
-def learned(found: Findings) -> Verdict:
-    """Whether the run has learned, and which policy it gives if that is not its newest."""
-    verdict = _by_returns(found)
-    if found.choice and found.choice.is_best:
+def learned(findings: Findings) -> Verdict:
+    """Judge whether the run has learned, and say which policy it gives if that is not its newest."""
+    verdict = _by_returns(findings)
+    if findings.choice and findings.choice.is_best:
         return replace(
-            verdict, more=f"{verdict.more} The run's policy is its best checkpoint, since {found.choice.reason}."
+            verdict, more=f"{verdict.more} The run's policy is its best checkpoint, since {findings.choice.reason}."
         )
     return verdict
 
 
-def _by_returns(found: Findings) -> Verdict:
-    """Whether the return improved, and whether its mean reached the environment's reward threshold."""
-    verdict = _improved(found)
-    curve = found.curve
-    threshold = found.threshold
+def _by_returns(findings: Findings) -> Verdict:
+    """Judge whether the return improved, and whether its mean reached the environment's reward threshold."""
+    verdict = _improved(findings)
+    curve = findings.curve
+    threshold = findings.threshold
     if verdict.head == TOO_EARLY:
-        verdict = _by_fewer_episodes(found, verdict)
+        verdict = _by_fewer_episodes(findings, verdict)
     if verdict.head == TOO_EARLY:
-        verdict = _by_rewards(found, verdict)
-    if (scores := found.metrics.get(("evaluations", "mean_return"))) is not None:
+        verdict = _by_rewards(findings, verdict)
+    if (scores := findings.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
         last = rounded(scores["value"].iat[-1])
-        kind = found.evaluated_actions.split()[-1]
+        kind = findings.evaluated_actions.split()[-1]
         verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {last}, with {kind} actions.")
     if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
@@ -67,12 +67,12 @@ def _by_returns(found: Findings) -> Verdict:
     return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
 
 
-def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
-    """The final mean of a short run still holds its first episodes: whether a mean of fewer has moved."""
-    if not 2 * ENOUGH_EPISODES <= len(found.curve) < 2 * WINDOW:
+def _by_fewer_episodes(findings: Findings, early: Verdict) -> Verdict:
+    """Judge by a mean of fewer episodes, since the final mean of a short run still holds its first ones."""
+    if not 2 * ENOUGH_EPISODES <= len(findings.curve) < 2 * WINDOW:
         return early
-    curve = learning_curves.curve(found.run, ENOUGH_EPISODES)
-    verdict = _improved(replace(found, curve=curve))
+    curve = learning_curves.curve(findings.run, ENOUGH_EPISODES)
+    verdict = _improved(replace(findings, curve=curve))
     last = curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
@@ -80,23 +80,23 @@ def _by_fewer_episodes(found: Findings, early: Verdict) -> Verdict:
     return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {episodes}.")
 
 
-def _by_rewards(found: Findings, early: Verdict) -> Verdict:
-    """Without enough episodes: whether the reward per step has moved by more than it varies, if the run records it."""
-    rewards = found.metrics.get(("scalars", "reward_per_step"))
+def _by_rewards(findings: Findings, early: Verdict) -> Verdict:
+    """Judge a run without enough episodes by whether its reward per step has moved by more than it varies."""
+    rewards = findings.metrics.get(("scalars", "reward_per_step"))
     if rewards is None or len(rewards) < 4:
         return early
     first, *_, last = np.array_split(rewards["value"].to_numpy(), min(len(rewards) // 2, 4))
     more = f"{early.more} The reward per step went from {first.mean():.4g} to {last.mean():.4g}."
     if abs(gained := last.mean() - first.mean()) <= LARGE * (first.std(ddof=1) + last.std(ddof=1)):
         return replace(early, more=more)
-    caveat = "It may also change in the course of an episode; gala-mpi eval plays whole ones."
+    caveat = "It may also change in the course of an episode; gala-mpi eval runs whole ones."
     return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", f"{more} {caveat}")
 
 
-def _improved(found: Findings) -> Verdict:
-    """Whether the last episodes are better than the first."""
-    curve = found.curve
-    if found.begins_late and len(curve):
+def _improved(findings: Findings) -> Verdict:
+    """Judge whether the last episodes are better than the first."""
+    curve = findings.curve
+    if findings.begins_late and len(curve):
         return Verdict(
             "unknown", BEGINS_LATE, f"The mean return is {rounded(curve['mean_return'].iloc[-1])} at the end."
         )
@@ -134,7 +134,7 @@ def _improved(found: Findings) -> Verdict:
         )
     if trend(before, after, looks=looks) is Trend.FLAT:
         # The final mean may still hold the first episodes.
-        early = _has_just_begun(found) or len(returns) - closing["episodes_in_window"] < len(first)
+        early = _has_just_begun(findings) or len(returns) - closing["episodes_in_window"] < len(first)
         return Verdict(*(("unknown", TOO_EARLY) if early else ("bad", NOT_LEARNED)), f"{way}, which is within noise.")
     if gained < 0:
         return Verdict("bad", "It got worse", f"{way}.")
@@ -148,9 +148,9 @@ def _improved(found: Findings) -> Verdict:
     return Verdict("good", "It learned", f"{way}.{still}")
 
 
-def _has_just_begun(found: Findings) -> bool:
-    last = found.curve.iloc[-1]
+def _has_just_begun(findings: Findings) -> bool:
+    last = findings.curve.iloc[-1]
     try:
-        return bool(2 * last["agent_steps"] < found.run.number("total_steps") and last["updates"] < FEWEST_UPDATES)
+        return bool(2 * last["agent_steps"] < findings.run.number("total_steps") and last["updates"] < FEWEST_UPDATES)
     except RunError:
         return False

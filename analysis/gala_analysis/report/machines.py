@@ -13,36 +13,36 @@ import numpy as np
 
 from gala_analysis.runs import Run
 from gala_mpi.runs.private_values import Redactor
-from gala_mpi.runs.reader import DamagedError, read_file
+from gala_mpi.runs.reader import DamagedError, read_metrics_file
 
-# What says nothing of a machine, or is told elsewhere.
+# What says nothing of a machine, or is shown elsewhere.
 ELSEWHERE = {"schema", "run_id", "rank", "size", "env_id", "config", "t0", "segment", "started", "resumed"}
 ELSEWHERE |= {"delivery", "mixing", "reward_threshold"}
-# Of attributes that differ from rank to rank, so many values are shown.
+# Of attributes that differ from rank to rank, this many values are shown.
 VALUES = 64
 LONGEST = 500
 
 
 def attributes(run: Run) -> dict[int, dict[str, str]]:
-    """By rank of the last segment: its file's attributes as text, those with parts part by part."""
-    found = {}
+    """Read the attributes of each rank's file of the last segment as text, those with parts part by part."""
+    by_rank = {}
     for rank, path in sorted(run.segments[-1].files.items()):
         try:
-            found[rank] = dict(_flat(read_file(path, lambda file: dict(file.attrs)), run.redact))
+            by_rank[rank] = dict(_flat(read_metrics_file(path, lambda file: dict(file.attrs)), run.redact))
         except DamagedError:
             continue
-    return found
+    return by_rank
 
 
 def machines(run: Run) -> list[tuple[str, list[tuple[str, str]]]]:
-    """Each attribute with its values, and the ranks that have it where not all do."""
+    """List each attribute with its values, and the ranks that have it where not all do."""
     by_rank = attributes(run)
     rows = []
-    for name in dict.fromkeys(name for found in by_rank.values() for name in found):
+    for name in dict.fromkeys(name for texts in by_rank.values() for name in texts):
         ranks: dict[str, list[int]] = {}
-        for rank, found in by_rank.items():
-            if name in found:
-                ranks.setdefault(found[name], []).append(rank)
+        for rank, texts in by_rank.items():
+            if name in texts:
+                ranks.setdefault(texts[name], []).append(rank)
         same = len(ranks) == 1 and len(by_rank) == len(next(iter(ranks.values())))
         values = [(value, "" if same else f"rank{'s'[: len(of) > 1]} {spans(of)}") for value, of in ranks.items()]
         rows.append((name.replace("_", " "), values[:VALUES]))
@@ -50,7 +50,7 @@ def machines(run: Run) -> list[tuple[str, list[tuple[str, str]]]]:
 
 
 def spans(ranks: list[int]) -> str:
-    """Ascending numbers in short: of ranks, or of cores."""
+    """Abbreviate ascending numbers of ranks or cores."""
     parts: list[list[int]] = []
     for rank in ranks:
         if parts and rank == parts[-1][-1] + 1:
@@ -61,7 +61,7 @@ def spans(ranks: list[int]) -> str:
 
 
 def _flat(attributes: dict[str, Any], redact: Redactor) -> Iterator[tuple[str, str]]:
-    """Names and texts; an attribute with parts, in JSON, gives one for each."""
+    """Yield names and texts. An attribute with parts, in JSON, gives one for each."""
     for name, value in attributes.items():
         if name in ELSEWHERE:
             continue

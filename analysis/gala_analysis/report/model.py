@@ -20,9 +20,11 @@ PANEL_PIXELS = 180
 AXIS_ROOM = 1.1
 
 
-def trusts(found: Findings) -> Verdict:
-    """Whether the model has predicted sensors and rewards, by its larger error in the last fifth of the records."""
-    curves = [found.metrics.get(("scalars", name)) for name in ERRORS]
+def trusts(findings: Findings) -> Verdict:
+    """Judge whether the model has predicted sensors and rewards, by its larger error in the last fifth of the
+    records.
+    """
+    curves = [findings.metrics.get(("scalars", name)) for name in ERRORS]
     late = [float(curve["value"].iloc[-len(curve) // 5 :].mean()) for curve in curves if curve is not None]
     if len(late) < len(ERRORS):
         return Verdict("unknown", TOO_EARLY, "No test of a model is recorded.")
@@ -39,31 +41,31 @@ def trusts(found: Findings) -> Verdict:
     return Verdict("bad", "The model predicts little", f"{more} More sensors or a longer --history may help.")
 
 
-def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """The question on the model, if some run has tested one."""
-    is_tested = any(("scalars", ERRORS[0]) in found.metrics or found.prediction for found in all_found)
+def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """Return the question on the model, if some run has tested one."""
+    is_tested = any(("scalars", ERRORS[0]) in findings.metrics or findings.prediction for findings in all_findings)
     return [("model", "Can the model be trusted?", trusts)] if is_tested else []
 
 
-def panels(found: Findings) -> list[Figure | None]:
-    """A figure for each signal of the stored prediction, with a seam where the policy's rollouts end."""
-    if found.prediction is None:
+def panels(findings: Findings) -> list[Figure | None]:
+    """Make a figure for each signal of the stored prediction, with a seam where the policy's rollouts end."""
+    if findings.prediction is None:
         return []
-    steps = list(range(1, len(found.prediction.courses[0].real) + 1))
+    steps = list(range(1, len(findings.prediction.courses[0].real) + 1))
     axis = {"x": "steps ahead", "from": 0}
-    seams = [found.prediction.horizon] if found.prediction.horizon < len(steps) else []
+    seams = [findings.prediction.horizon] if findings.prediction.horizon < len(steps) else []
     made = []
-    for course in found.prediction.courses:
-        real = {"name": "real", "colour": "c0", "x": steps, "y": places(np.array(course.real))}
-        predicted = {"name": "predicted", "colour": "c1", "x": steps, "y": places(np.array(course.predicted))}
-        label = printable(f"{course.name} ({course.unit})" if course.unit else course.name)
+    for signal in findings.prediction.courses:
+        real = {"name": "real", "colour": "c0", "x": steps, "y": places(np.array(signal.real))}
+        predicted = {"name": "predicted", "colour": "c1", "x": steps, "y": places(np.array(signal.predicted))}
+        label = printable(f"{signal.name} ({signal.unit})" if signal.unit else signal.name)
         series = [real, {**predicted, "dash": "7 3", "seams": seams}]
-        made.append(lines(series, axis, label, height=PANEL_PIXELS, domain=_domain(course)))
+        made.append(lines(series, axis, label, height=PANEL_PIXELS, domain=_domain(signal)))
     return made
 
 
-def _domain(course: Course) -> list[float]:
-    """An axis spans at least the signal's deviation, so that a tiny error of a calm signal does not fill it."""
-    values = np.array([*course.real, *course.predicted])
-    reach = AXIS_ROOM * max(float(np.ptp(values)), course.deviation) / 2
+def _domain(signal: Course) -> list[float]:
+    """Let the axis span at least the signal's deviation, so that a tiny error of a calm signal does not fill it."""
+    values = np.array([*signal.real, *signal.predicted])
+    reach = AXIS_ROOM * max(float(np.ptp(values)), signal.deviation) / 2
     return places((values.min() + values.max()) / 2 + np.array([-reach, reach]))

@@ -15,7 +15,7 @@ from markupsafe import Markup
 
 from gala_analysis.efficiency import frames_per_step
 from gala_analysis.events import RESTART
-from gala_analysis.health import foremost, told
+from gala_analysis.health import foremost, group_events
 from gala_analysis.learning_curves import trusted, unseen
 from gala_analysis.report import baselines, conditions, learning, model, stress, verdicts
 from gala_analysis.report.figures import figures, label, looks, metric_keys
@@ -36,39 +36,39 @@ UNKNOWN = "\N{EN DASH}"
 MOST_WARNINGS = 200
 
 
-def page(all_found: Sequence[Findings]) -> str:
-    """The report on one or several runs as HTML."""
+def page(all_findings: Sequence[Findings]) -> str:
+    """Render the report on one or several runs as HTML."""
     environment = jinja2.Environment(
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=jinja2.StrictUndefined
     )
     environment.filters["set"] = typeset
-    drawn = figures(all_found)
-    unit_s, unit = clock(max(found.last_s for found in all_found))
+    drawn = figures(all_findings)
+    unit_s, unit = clock(max(findings.last_s for findings in all_findings))
     try:
         numbers = json.dumps(drawn, separators=(",", ":"), allow_nan=False)
     except ValueError as error:
-        folders = ", ".join(str(found.run.folder) for found in all_found)
+        folders = ", ".join(str(findings.run.folder) for findings in all_findings)
         raise RunError(f"{folders}: damaged metrics: some times are not finite") from error
     return environment.from_string(_text("page.html")).render(
-        runs=all_found,
+        runs=all_findings,
         figures=drawn,
-        looks=looks(all_found),
+        looks=looks(all_findings),
         summary=[
-            (section, question, [(number, answer(found)) for number, found in enumerate(all_found)])
-            for section, question, answer in questions(all_found)
+            (section, question, [(number, answer(findings)) for number, findings in enumerate(all_findings)])
+            for section, question, answer in questions(all_findings)
         ],
-        facts=[dict(_measures(all_found[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
-        baselines=[list(baselines.table(found)) for found in all_found],
-        tests=[[(test, stress.table(test)) for test in stress.current(found)] for found in all_found],
-        trust=list(map(model.trusts, all_found)) if model.questions(all_found) else [],
-        glance=list(glance(all_found)),
-        differing=differing(all_found),
-        signals=signals(all_found),
-        metrics=[(name, meaning(all_found, table)) for table, name in metric_keys(all_found)],
+        facts=[dict(_measures(all_findings[0]))[name] for name in ("environment", "ranks", "exchange", "time")],
+        baselines=[list(baselines.table(findings)) for findings in all_findings],
+        tests=[[(test, stress.table(test)) for test in stress.current(findings)] for findings in all_findings],
+        trust=list(map(model.trusts, all_findings)) if model.questions(all_findings) else [],
+        glance=list(glance(all_findings)),
+        differing=differing(all_findings),
+        signals=signals(all_findings),
+        metrics=[(name, meaning(all_findings, table)) for table, name in metric_keys(all_findings)],
         panels=PANELS,
         label=label,
-        machines=[machines(found.run) for found in all_found],
-        told=[happened(found, unit_s) for found in all_found],
+        machines=[machines(findings.run) for findings in all_findings],
+        event_rows=[happened(findings, unit_s) for findings in all_findings],
         unit=unit,
         rules={**vars(verdicts), **vars(learning), "WINDOW": WINDOW, "INTERVALS": INTERVALS, "STRAGGLES": STRAGGLES},
         style=Markup(_text("page.css")),
@@ -80,24 +80,26 @@ def page(all_found: Sequence[Findings]) -> str:
     )
 
 
-def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """The summary's questions that apply to these runs, each with its section and the function that answers it."""
+def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """List the summary's questions that apply to these runs, each with its section and the function that answers it."""
     first, *others = verdicts.QUESTIONS
-    tested = [*baselines.questions(all_found), *conditions.questions(all_found), *stress.questions(all_found)]
-    return [first, *tested, *others, *model.questions(all_found)]
+    tested = [*baselines.questions(all_findings), *conditions.questions(all_findings), *stress.questions(all_findings)]
+    return [first, *tested, *others, *model.questions(all_findings)]
 
 
-def meaning(all_found: Sequence[Findings], table: str) -> str:
-    """What the metrics of a table are."""
+def meaning(all_findings: Sequence[Findings], table: str) -> str:
+    """Say what the metrics of a table are."""
     text = MEANINGS[table].format(window=WINDOW)
     if table != "evaluations":
         return text
-    kinds = dict.fromkeys(found.evaluated_actions for found in all_found if (table, "mean_return") in found.metrics)
+    kinds = dict.fromkeys(
+        findings.evaluated_actions for findings in all_findings if (table, "mean_return") in findings.metrics
+    )
     return f"{text}, with {' or '.join(kinds)} actions"
 
 
 def typeset(text: object) -> str:
-    """A text with a true minus before numbers."""
+    """Put a true minus before the numbers of a text."""
     return re.sub(r"(?<![\w-])-(?=\d)", "\N{MINUS SIGN}", str(text))
 
 
@@ -105,51 +107,54 @@ def _text(name: str) -> str:
     return HERE.joinpath(name).read_text("utf-8")
 
 
-def glance(all_found: Sequence[Findings]) -> Iterator[tuple[str, list[str]]]:
-    """The measures that a paper's table would have: the name of each, and its value for each run."""
-    rows = [dict(_measures(found)) for found in all_found]
+def glance(all_findings: Sequence[Findings]) -> Iterator[tuple[str, list[str]]]:
+    """List the measures that a paper's table would have: the name of each, and its value for each run."""
+    rows = [dict(_measures(findings)) for findings in all_findings]
     for name in dict.fromkeys(name for row in rows for name in row):
         yield name, [row.get(name, UNKNOWN) for row in rows]
 
 
-def _measures(found: Findings) -> Iterator[tuple[str, str]]:
-    run = found.run
-    topology = attribute(found, "topology")
-    yield "environment", found.environment
+def _measures(findings: Findings) -> Iterator[tuple[str, str]]:
+    run = findings.run
+    topology = attribute(findings, "topology")
+    yield "environment", findings.environment
     yield "ranks", run.sizes
-    yield "exchange", " over ".join(filter(None, (verdicts.exchange(found), topology))) or UNKNOWN
-    yield "started", begun(attribute(found, "started"))
-    yield "time", lasting(found.last_s)
-    if len(found.speed):
-        yield "agent steps", f"{found.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
-        yield "agent steps per second", legible(speed(found.speed))
+    yield "exchange", " over ".join(filter(None, (verdicts.exchange(findings), topology))) or UNKNOWN
+    yield "started", begun(attribute(findings, "started"))
+    yield "time", lasting(findings.last_s)
+    if len(findings.speed):
+        yield "agent steps", f"{findings.cost['frames'] / frames_per_step(run) + unseen(run):,.0f}"
+        yield "agent steps per second", legible(speed(findings.speed))
     for name, measure in (("node hours", "node_hours"), ("joules per million frames", "joules_per_million_frames")):
-        if found.cost[measure] > 0:
-            yield name, rounded(found.cost[measure])
-    if len(found.curve):
-        last = found.curve.iloc[-1]
+        if findings.cost[measure] > 0:
+            yield name, rounded(findings.cost[measure])
+    if len(findings.curve):
+        last = findings.curve.iloc[-1]
         caveat = " (provisional)" * bool(last["provisional"])
         yield "episodes", f"{last['episodes']:,}"
         yield (
             f"mean return, last {count_of(last['episodes_in_window'], 'episode')}",
             rounded(last["mean_return"]) + caveat,
         )
-        if found.curve["decisive"].any():
-            yield "best mean return", rounded(trusted(found.curve)["mean_return"].max())
-    if found.threshold is not None:
-        yield "reward threshold", f"{found.threshold:,g}"
-    yield from _user_measures(found)
-    if len(found.consensus):
-        yield "final consensus distance", f"{verdicts.late(found.consensus)['relative_distance'].max():.2%} of the norm"
-    if np.isfinite(found.median_age_s):
-        yield "age of mixed messages, median", f"{rounded(1e3 * found.median_age_s)} ms"
+        if findings.curve["decisive"].any():
+            yield "best mean return", rounded(trusted(findings.curve)["mean_return"].max())
+    if findings.threshold is not None:
+        yield "reward threshold", f"{findings.threshold:,g}"
+    yield from _user_measures(findings)
+    if len(findings.consensus):
+        yield (
+            "final consensus distance",
+            f"{verdicts.late(findings.consensus)['relative_distance'].max():.2%} of the norm",
+        )
+    if np.isfinite(findings.median_age_s):
+        yield "age of mixed messages, median", f"{rounded(1e3 * findings.median_age_s)} ms"
 
 
-def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:
-    for (table, name), data in found.metrics.items():
+def _user_measures(findings: Findings) -> Iterator[tuple[str, str]]:
+    for (table, name), data in findings.metrics.items():
         last = rounded(data["value"].iat[-1])
         if table == "evaluations":
-            yield "actions in evaluations", found.evaluated_actions
+            yield "actions in evaluations", findings.evaluated_actions
             yield "evaluation return, last", last
             yield "evaluation return, best", rounded(data["value"].max())
         elif table == "episode_info":
@@ -159,49 +164,50 @@ def _user_measures(found: Findings) -> Iterator[tuple[str, str]]:
             )
         elif table != "scalars":
             yield f"{name}, last evaluation", last
-    if restarts := (found.events["kind"] == RESTART).sum():
+    if restarts := (findings.events["kind"] == RESTART).sum():
         yield "simulator restarts", f"{restarts:,}"
 
 
-def signals(all_found: Sequence[Findings]) -> dict[str, dict[str, str]]:
-    """By table, the columns that are drawn, with their meaning by the files."""
+def signals(all_findings: Sequence[Findings]) -> dict[str, dict[str, str]]:
+    """List, by table, the columns that are drawn, with their meaning by the files."""
     drawn: dict[str, dict[str, str]] = {table: {} for table in SIGNALS}
-    for found in all_found:
-        for table, columns in found.signals.items():
-            meanings = found.run.attributes(table)["meaning"]
+    for findings in all_findings:
+        for table, columns in findings.signals.items():
+            meanings = findings.run.attributes(table)["meaning"]
             drawn[table] |= {column: meanings.get(column, column) for column in columns}
     return drawn
 
 
-def happened(found: Findings, unit_s: float) -> list[tuple[str, str, str, str]]:
-    """The first events and the warnings in words, those of `eval` last: when, who, kind and what."""
-    lines = list(told(found.events))
+def happened(findings: Findings, unit_s: float) -> list[tuple[str, str, str, str]]:
+    """Put the first events and the warnings into words, those of `eval` last: when, who, kind and what."""
+    lines = list(group_events(findings.events))
     warnings = [line for line in lines if line[3] == "warning"][:MOST_WARNINGS]
     others = foremost(line for line in lines if line[3] != "warning")
     rows = []
     for begin_s, end_s, who, kind, what in sorted([*others, *warnings], key=lambda line: line[0]):
         until = f" to {end_s / unit_s:,.1f}" if end_s > begin_s else ""
         rows.append((f"{begin_s / unit_s:,.1f}{until}", who, kind, what))
-    return rows + [(UNKNOWN, "eval", "warning", text) for text in baselines.warnings(found)]
+    return rows + [(UNKNOWN, "eval", "warning", text) for text in baselines.warnings(findings)]
 
 
 def begun(started: str) -> str:
-    """An ISO date and time as people write it."""
+    """Format an ISO date and time as people write it."""
     try:
         return f"{datetime.fromisoformat(started):%Y-%m-%d %H:%M %Z}"
     except ValueError:
         return started or UNKNOWN
 
 
-def attribute(found: Findings, name: str) -> str:
-    """A text that the first file has, or nothing."""
-    return str(found.about.get(name, ""))
+def attribute(findings: Findings, name: str) -> str:
+    """Return a text attribute of the first file, or nothing."""
+    return str(findings.about.get(name, ""))
 
 
-def differing(all_found: Sequence[Findings]) -> list[tuple[str, list[Any]]]:
-    """Settings in which the runs are not alike."""
+def differing(all_findings: Sequence[Findings]) -> list[tuple[str, list[Any]]]:
+    """Find the settings in which the runs are not alike."""
     settings = [
-        {name: value for part in found.settings.values() for name, value in part.items()} for found in all_found
+        {name: value for part in findings.settings.values() for name, value in part.items()}
+        for findings in all_findings
     ]
     # Of folders each run has its own.
     names = dict.fromkeys(name for one in settings for name in one if name not in ("out", "resume"))

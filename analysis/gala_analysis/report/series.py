@@ -15,12 +15,12 @@ Figure = dict[str, Any]
 
 
 def numbers(values: Iterable[float]) -> list[float | None]:
-    """Numbers as JSON has them, with the digits that a figure can show."""
+    """Convert numbers for JSON, with the digits that a figure can show."""
     return [float(f"{value:.4g}") if math.isfinite(value) else None for value in values]
 
 
 def places(values: pd.Series | np.ndarray) -> list[float]:
-    """The same for places on an axis, which may lie close together."""
+    """Convert places on an axis for JSON, with more digits, since they may lie close together."""
     return [float(f"{value:.7g}") for value in values]
 
 
@@ -32,7 +32,7 @@ def lines(series: list[dict[str, Any]], axis: Figure, y: str, **more: Any) -> Fi
 
 
 def thinned(table: pd.DataFrame, rows: int = 2 * INTERVALS) -> pd.DataFrame:
-    """At most so many rows, evenly taken; the first and the last are among them."""
+    """Take at most `rows` rows at even distances, the first and the last among them."""
     if len(table) <= rows:
         return table
     return table.iloc[np.unique(np.linspace(0, len(table) - 1, rows).round().astype(int))]

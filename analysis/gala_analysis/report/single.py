@@ -12,7 +12,7 @@ from gala_analysis.consensus import by_instant, kind_of_bound
 from gala_analysis.events import RESTART
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, numbers, places, thinned
-from gala_analysis.staleness import FATES, unit_of
+from gala_analysis.staleness import FATES, staleness_unit
 from gala_analysis.throughput import PARTS, stragglers
 
 # Lines of ranks that are drawn at once: all of a small run, else the slowest and the furthest.
@@ -39,29 +39,29 @@ MARKS = {
 }
 
 
-def of_run(found: Findings, unit_s: float, time: Figure) -> dict[str, Figure]:
-    """All of them by name."""
+def of_run(findings: Findings, unit_s: float, time: Figure) -> dict[str, Figure]:
+    """Make all figures of a single run, by name."""
     made = {
-        "rank-speed": rank_speed(found, unit_s, time),
-        "speed-map": speed_map(found, unit_s, time),
-        "rank-distance": rank_distance(found, unit_s, time),
-        "ball": ball(found, unit_s, time),
-        "parts": parts(found, unit_s, time),
-        "rank-parts": rank_parts(found),
-        "edges": edges(found),
-        "fates": fates(found),
-        "events": events(found, unit_s, time),
+        "rank-speed": rank_speed(findings, unit_s, time),
+        "speed-map": speed_map(findings, unit_s, time),
+        "rank-distance": rank_distance(findings, unit_s, time),
+        "ball": ball(findings, unit_s, time),
+        "parts": parts(findings, unit_s, time),
+        "rank-parts": rank_parts(findings),
+        "edges": edges(findings),
+        "fates": fates(findings),
+        "events": events(findings, unit_s, time),
     }
     return {name: figure for name, figure in made.items() if figure is not None}
 
 
 def _by_rank(table: pd.DataFrame, along: str, column: str) -> pd.DataFrame:
-    """A row a rank, from 0 on, and a column for each instant."""
+    """Make a table with a row for each rank, from 0 on, and a column for each instant."""
     return table.pivot_table(index="rank", columns=along, values=column, aggfunc="mean", observed=True)
 
 
 def _rank_lines(wide: pd.DataFrame, chosen: Iterable[int], unit_s: float, time: Figure, y: str) -> Figure | None:
-    """The median rank, what nine tenths lie between, and some ranks by name; any other can be added."""
+    """Plot the median rank, what nine tenths lie between, and some ranks by name. The reader can add any other."""
     if wide.shape[0] < 2 or wide.shape[1] < 1:
         return None
     x = places(wide.columns.to_numpy(float) / unit_s)
@@ -78,19 +78,19 @@ def _rank_lines(wide: pd.DataFrame, chosen: Iterable[int], unit_s: float, time: 
     return lines(series, time, y, zero=True, **more)
 
 
-def rank_speed(found: Findings, unit_s: float, time: Figure) -> Figure | None:
-    """Steps per second of the ranks."""
+def rank_speed(findings: Findings, unit_s: float, time: Figure) -> Figure | None:
+    """Plot the steps per second of the ranks."""
     return _rank_lines(
-        _speeds(found), stragglers(found.speed) if len(found.speed) else (), unit_s, time, "steps/s, each rank"
+        _speeds(findings), stragglers(findings.speed) if len(findings.speed) else (), unit_s, time, "steps/s, each rank"
     )
 
 
-def _speeds(found: Findings) -> pd.DataFrame:
-    table = found.speed
+def _speeds(findings: Findings) -> pd.DataFrame:
+    table = findings.speed
     # Parts of an interval, where a rank begins or ends, say little of its speed.
     whole = table["seconds"] > 0.5 * (table["end_s"] - table["begin_s"])
     return _by_rank(
-        table[whole & table["begin_s"].isin(found.whole["begin_s"])].assign(
+        table[whole & table["begin_s"].isin(findings.whole["begin_s"])].assign(
             speed=table["agent_steps"] / table["seconds"]
         ),
         "begin_s",
@@ -98,13 +98,13 @@ def _speeds(found: Findings) -> pd.DataFrame:
     )
 
 
-def speed_map(found: Findings, unit_s: float, time: Figure) -> Figure | None:
-    """The same of all ranks, as a map of ranks and time."""
-    wide = _speeds(found)
+def speed_map(findings: Findings, unit_s: float, time: Figure) -> Figure | None:
+    """Plot the steps per second of all ranks, as a map of ranks and time."""
+    wide = _speeds(findings)
     if wide.shape[0] < 2 or wide.shape[1] < 2:
         return None
-    rows = found.ranks
-    wide = wide.reindex(index=range(rows), columns=found.whole["begin_s"])
+    rows = findings.ranks
+    wide = wide.reindex(index=range(rows), columns=findings.whole["begin_s"])
     begins = wide.columns.to_numpy(float)
     ends = [begins[0] / unit_s, (2 * begins[-1] - begins[-2]) / unit_s]
     return {
@@ -125,14 +125,14 @@ def _height(rows: int) -> int:
 
 
 def _scale(label: str, usual: float, bad: float) -> dict[str, Any]:
-    """Colours from what is usual to what is to be noticed."""
+    """Make a scale of colours from what is usual to what is to be noticed."""
     ends = sorted([(usual, "usual"), (bad if bad != usual else usual + 1, "noticed")])
     return {"label": label, "domain": numbers(value for value, _ in ends), "range": [name for _, name in ends]}
 
 
-def rank_distance(found: Findings, unit_s: float, time: Figure) -> Figure | None:
-    """The distance of the ranks to their mean."""
-    data = found.consensus
+def rank_distance(findings: Findings, unit_s: float, time: Figure) -> Figure | None:
+    """Plot the distance of the ranks to their mean."""
+    data = findings.consensus
     if data.empty:
         return None
     wide = _by_rank(data, "instant", "distance_to_mean")
@@ -142,25 +142,25 @@ def rank_distance(found: Findings, unit_s: float, time: Figure) -> Figure | None
     return _rank_lines(wide, far, unit_s, time, "distance to the mean of all")
 
 
-def ball(found: Findings, unit_s: float, time: Figure) -> Figure | None:
-    """The radius beside its bound, and what is expected of unrelated updates."""
-    table = thinned(by_instant(found.consensus))
+def ball(findings: Findings, unit_s: float, time: Figure) -> Figure | None:
+    """Plot the radius beside its bound, and what is expected of unrelated updates."""
+    table = thinned(by_instant(findings.consensus))
     x = places(table["time_s"] / unit_s)
-    shown = {
+    columns = {
         "greatest": ("furthest rank", "c0"),
         "expected": ("expected for uncorrelated updates", "c2"),
-        "bound": (f"{kind_of_bound(found.consensus)} bound", "c1"),
+        "bound": (f"{kind_of_bound(findings.consensus)} bound", "c1"),
     }
     series = [
         {"name": name, "colour": colour, "x": x, "y": numbers(table[column].where(table[column] > 0))}
-        for column, (name, colour) in shown.items()
+        for column, (name, colour) in columns.items()
     ]
     return lines(series, time, "distance to the mean of all", log=True) if table["bound"].gt(0).any() else None
 
 
-def parts(found: Findings, unit_s: float, time: Figure) -> Figure | None:
-    """The time of an update, over the run."""
-    whole = found.whole
+def parts(findings: Findings, unit_s: float, time: Figure) -> Figure | None:
+    """Plot the time of an update, over the run."""
+    whole = findings.whole
     x = places(whole["begin_s"] / unit_s)
     series = [
         {"name": part, "colour": f"c{index}", "x": x, "y": numbers(whole[part])} for index, part in enumerate(PARTS)
@@ -168,15 +168,15 @@ def parts(found: Findings, unit_s: float, time: Figure) -> Figure | None:
     return lines(series, time, "time per update (ms)", zero=True, stacked=True)
 
 
-def rank_parts(found: Findings) -> Figure | None:
-    """The same by rank."""
-    total = found.speed.groupby("rank")[["updates", *PARTS]].sum()
+def rank_parts(findings: Findings) -> Figure | None:
+    """Plot the time of an update, by rank."""
+    total = findings.speed.groupby("rank")[["updates", *PARTS]].sum()
     per_update = total[[*PARTS]].mul(1e3 / total["updates"], axis=0)
     return _bars(per_update, {part: f"c{index}" for index, part in enumerate(PARTS)}, "time per update (ms)")
 
 
 def _bars(table: pd.DataFrame, colours: dict[str, str], y: str, x: str = "rank") -> Figure | None:
-    """Stacked bars, one for each rank."""
+    """Make stacked bars, one for each rank."""
     if len(table) < 2:
         return None
     ranks = [int(rank) for rank in table.index]
@@ -186,17 +186,17 @@ def _bars(table: pd.DataFrame, colours: dict[str, str], y: str, x: str = "rank")
     return {"kind": "bars", "x": x, "from": -0.6, "to": max(ranks) + 0.6, "y": y, "series": series}
 
 
-def edges(found: Findings) -> Figure | None:
-    """The graph of ranks, by the age of its messages; and the staleness of each edge."""
-    table = found.edges
+def edges(findings: Findings) -> Figure | None:
+    """Plot the graph of ranks by the age of its messages, and the staleness of each edge."""
+    table = findings.edges
     if table.empty:
         return None
-    rows = found.ranks
+    rows = findings.ranks
     age_ms = 1e3 * table["age_median_s"]
     return {
         "kind": "edges",
         "square": True,
-        "staleness": f"median staleness ({unit_of(found.run)})",
+        "staleness": f"median staleness ({staleness_unit(findings.run)})",
         **{"x": "sender", "from": -0.5, "to": rows - 0.5, "rows": rows},
         "edges": [
             [int(sender), int(receiver), *numbers(measures)]
@@ -208,18 +208,18 @@ def edges(found: Findings) -> Figure | None:
     }
 
 
-def fates(found: Findings) -> Figure | None:
-    """What became of the messages to each rank."""
-    table = found.fates.set_index("rank")[list(FATES)]
+def fates(findings: Findings) -> Figure | None:
+    """Plot what became of the messages to each rank."""
+    table = findings.fates.set_index("rank")[list(FATES)]
     if not table.to_numpy().sum():
         return None
     share = 100 * table.div(table.sum(axis=1).clip(lower=1), axis=0)
     return _bars(share, dict(zip(FATES, ("c0", "c4", "c1"), strict=True)), "share of messages (%)", "receiver")
 
 
-def events(found: Findings, unit_s: float, time: Figure) -> Figure:
-    """The time line of the ranks."""
-    rows = found.ranks
+def events(findings: Findings, unit_s: float, time: Figure) -> Figure:
+    """Plot the time line of the ranks."""
+    rows = findings.ranks
     return {
         "kind": "events",
         **time,
@@ -227,14 +227,14 @@ def events(found: Findings, unit_s: float, time: Figure) -> Figure:
         "height": _height(rows),
         "alive": [
             {"rank": int(rank), "from": begin / unit_s, "to": end / unit_s}
-            for rank, begin, end in found.alive[["rank", "from", "to"]].itertuples(index=False)
+            for rank, begin, end in findings.alive[["rank", "from", "to"]].itertuples(index=False)
         ],
         "events": [
             {
                 **{"rank": int(row.rank), "kind": row.kind, "words": f"rank {row.rank}, {row.kind}: {row.what}"},
                 **{"from": row.begin_s / unit_s, "to": row.end_s / unit_s},
             }
-            for row in found.events.sort_values("kind", key=lambda kind: kind == RESTART, kind="stable")
+            for row in findings.events.sort_values("kind", key=lambda kind: kind == RESTART, kind="stable")
             .head(EVENTS)
             .itertuples()
         ],
@@ -242,6 +242,6 @@ def events(found: Findings, unit_s: float, time: Figure) -> Figure:
             # What others tell of a silent rank is to be seen on its line.
             kind: {"colour": colour, "symbol": symbol, "width": 9 if kind == "silent" else 3}
             for kind, (colour, symbol) in MARKS.items()
-            if (found.events["kind"] == kind).any()
+            if (findings.events["kind"] == kind).any()
         },
     }

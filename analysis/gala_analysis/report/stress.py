@@ -17,18 +17,18 @@ MARGIN_PIXELS = 62
 COLOURS = 7
 
 
-def current(found: Findings) -> list[StressTest]:
-    """The run's tests of conditions and of stress, as far as they describe the run as it is now."""
-    tests = (found.condition_test, found.stress_test)
-    return [test for test in tests if test and not found.flaw_of(test.changes, test.checkpoints, test.players[0])]
+def current(findings: Findings) -> list[StressTest]:
+    """Return the run's tests of conditions and of stress, as far as they describe the run as it is now."""
+    tests = (findings.condition_test, findings.stress_test)
+    return [test for test in tests if test and not findings.mismatch(test.changes, test.checkpoints, test.players[0])]
 
 
-def withstands(found: Findings) -> Verdict:
-    """Whether the policy stays ahead of its baselines under all disturbances."""
-    test = found.stress_test
+def withstands(findings: Findings) -> Verdict:
+    """Judge whether the policy stays ahead of its baselines under all disturbances."""
+    test = findings.stress_test
     if test is None:
-        return Verdict("unknown", "There is no stress test", f"{found.stress_fault} {AGAIN}".strip())
-    if why := found.flaw_of(test.changes, test.checkpoints, test.players[0]):
+        return Verdict("unknown", "There is no stress test", f"{findings.stress_fault} {AGAIN}".strip())
+    if why := findings.mismatch(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
     if failures := test.failures():
         return Verdict("bad", "Episodes fail under a disturbance", "; ".join([*failures, *test.first_defeats()]))
@@ -38,17 +38,17 @@ def withstands(found: Findings) -> Verdict:
         return Verdict("bad", "Under stress it loses to a baseline", " ".join(defeats))
     if unclear := [one.label for one in test.conditions if set(one.outcomes) - {BETTER}]:
         return Verdict("look", "It is not always clearly ahead", f"See these disturbances: {', '.join(unclear)}.")
-    return Verdict("good", "It stays ahead of the baselines", "That holds under every disturbance that was played.")
+    return Verdict("good", "It stays ahead of the baselines", "That holds under every disturbance that was evaluated.")
 
 
-def questions(all_found: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
-    """The question on stress, if some run was tested."""
-    is_tested = any(found.stress_test or found.stress_fault for found in all_found)
+def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
+    """Return the question on stress, if some run was tested."""
+    is_tested = any(findings.stress_test or findings.stress_fault for findings in all_findings)
     return [("learning", "Does it withstand disturbances?", withstands)] if is_tested else []
 
 
 def table(test: StressTest) -> list[list[str]]:
-    """A header, and a row for each condition or disturbance."""
+    """Make a header, and a row for each condition or disturbance."""
     rows = [[test.subject, *test.players, "outcome"]]
     for one in test.conditions:
         returns = list(map(rounded, one.returns)) or [""] * len(test.players)
@@ -57,9 +57,9 @@ def table(test: StressTest) -> list[list[str]]:
 
 
 def figure(test: StressTest) -> Figure:
-    """Each player's mean return as a dot, in each row that was played."""
-    played = [one for one in test.conditions if one.returns]
-    by_player = list(zip(*(one.returns for one in played), strict=True))
+    """Plot each controller's mean return as a dot, in each row that was evaluated."""
+    evaluated = [one for one in test.conditions if one.returns]
+    by_player = list(zip(*(one.returns for one in evaluated), strict=True))
     series = [
         {"name": name, "x": numbers(returns), "colour": f"c{number % COLOURS}"}
         for number, (name, returns) in enumerate(zip(test.players, by_player, strict=True))
@@ -72,7 +72,7 @@ def figure(test: StressTest) -> Figure:
         "x": "mean return",
         "from": least - margin,
         "to": most + margin,
-        "height": MARGIN_PIXELS + ROW_PIXELS * len(played),
-        "labels": list(map(test.title, played)),
+        "height": MARGIN_PIXELS + ROW_PIXELS * len(evaluated),
+        "labels": list(map(test.title, evaluated)),
         "series": series,
     }

@@ -28,7 +28,7 @@ SMOOTHED = 5
 SHORTEST_S = 10.0
 # Of a rank, for a speed to be held and then lost.
 FEWEST_RECORDS = 3
-# A speed is the usual one once it was held for so many intervals, or for so long in a run of hours.
+# A speed is the usual one once it was held for this many intervals, or for so long in a run of hours.
 HELD = 10
 HELD_S = 600
 # Of the way that ranks went, so much may be their own. Ranks that learn alone have half of it and more.
@@ -37,39 +37,39 @@ APART = 0.25
 FAR = 3.0
 
 
-def slow(found: Findings) -> Verdict:
-    """Whether one rank is slower than the others."""
-    if found.speed.empty:
+def slow(findings: Findings) -> Verdict:
+    """Judge whether one rank is slower than the others."""
+    if findings.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
-    if found.speed["rank"].nunique() < 2:
+    if findings.speed["rank"].nunique() < 2:
         return Verdict("good", "A single rank cannot lag behind others")
-    if profiled(found.speed)["rank"].nunique() < 2:
+    if profiled(findings.speed)["rank"].nunique() < 2:
         return Verdict("unknown", "Too few records to compare ranks", "That takes a finished update of two ranks.")
-    if found.last_s < SHORTEST_S:
+    if findings.last_s < SHORTEST_S:
         return Verdict("unknown", "Too short a run to compare ranks", f"That takes {lasting(SHORTEST_S)}.")
-    ranks = stragglers(found.speed)
+    ranks = stragglers(findings.speed)
     if not ranks:
         return Verdict("good", "No rank is slow", "Over the whole run, an update takes about the same time on all.")
     held = {"allreduce": " All others wait for it." if len(ranks) == 1 else " All others wait for them."}
     rank, why = next(iter(ranks.items()))
     more = f"{why[0].upper()}{why[1:]}." if len(ranks) == 1 else f"Rank {rank}: {why}."
     return Verdict(
-        "look", f"{listed(ranks)} {'is' if len(ranks) == 1 else 'are'} slow", more + held.get(exchange(found), "")
+        "look", f"{listed(ranks)} {'is' if len(ranks) == 1 else 'are'} slow", more + held.get(exchange(findings), "")
     )
 
 
-def dropped(found: Findings) -> Verdict:
-    """When the speed of all ranks together fell, and what changed then."""
-    if found.speed.empty:
+def dropped(findings: Findings) -> Verdict:
+    """Say when the speed of all ranks together fell, and what changed then."""
+    if findings.speed.empty:
         return Verdict("unknown", TOO_EARLY, "No update has been recorded yet.")
-    whole = _before_the_ends(found)
-    mean = speed(found.speed)
+    whole = _before_the_ends(findings)
+    mean = speed(findings.speed)
     overall = f"All ranks together made {legible(mean)} steps/s."
     # Intervals between two records of a rank: nothing is known of changes within them.
-    apart = found.alive["usual_s"].median() / (found.speed["end_s"] - found.speed["begin_s"]).iat[0]
+    apart = findings.alive["usual_s"].median() / (findings.speed["end_s"] - findings.speed["begin_s"]).iat[0]
     if len(whole) < 10 or not len(whole) >= FEWEST_RECORDS * apart:
         return Verdict("unknown", "Too few records to show changes in throughput", overall)
-    if found.last_s < 3 * SHORTEST_S:
+    if findings.last_s < 3 * SHORTEST_S:
         return Verdict("unknown", "Too short a run to show changes in throughput", overall)
     # A median of some intervals, which a checkpoint alone cannot lower.
     smooth = whole["steps_per_s"].rolling(SMOOTHED, center=True, min_periods=3).median()
@@ -98,31 +98,33 @@ def dropped(found: Findings) -> Verdict:
     return Verdict(
         "look",
         f"Throughput dropped {when}",
-        f"From {rounded(held[begin])} steps/s to {rounded(level)}. {_why(found, whole, begin, end)}{others}",
+        f"From {rounded(held[begin])} steps/s to {rounded(level)}. {_why(findings, whole, begin, end)}{others}",
     )
 
 
-def _before_the_ends(found: Findings) -> pd.DataFrame:
-    """`Findings.whole` without the end of each segment, in which healthy ranks finish one after another."""
-    whole = found.whole
-    events = found.events
-    begins_s = [one.begin_s for one in found.run.segments]
-    for segment, begin_s, end_s in zip(found.run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
+def _before_the_ends(findings: Findings) -> pd.DataFrame:
+    """Return `Findings.whole` without the end of each segment, in which healthy ranks finish one after another."""
+    whole = findings.whole
+    events = findings.events
+    begins_s = [one.begin_s for one in findings.run.segments]
+    for segment, begin_s, end_s in zip(findings.run.segments, begins_s, [*begins_s[1:], np.inf], strict=True):
         faults = events[events["kind"].isin(["silent", "diverged"]) & events["begin_s"].between(begin_s, end_s)]
-        healthy = found.alive[(found.alive["segment"] == segment.number) & ~found.alive["rank"].isin(faults["rank"])]
+        healthy = findings.alive[
+            (findings.alive["segment"] == segment.number) & ~findings.alive["rank"].isin(faults["rank"])
+        ]
         whole = whole[~whole["begin_s"].between(healthy["to"].min(), end_s, inclusive="left")]
     return whole.reset_index(drop=True)
 
 
-def _why(found: Findings, whole: pd.DataFrame, begin: int, end: int) -> str:
-    """What changed between the intervals before `begin` and those until `end`."""
+def _why(findings: Findings, whole: pd.DataFrame, begin: int, end: int) -> str:
+    """Say what changed between the intervals before `begin` and those until `end`."""
     begins = whole["begin_s"]
     first, second = (
-        found.speed[found.speed["begin_s"].isin(part)]
+        findings.speed[findings.speed["begin_s"].isin(part)]
         for part in (begins[max(begin - 10, 0) : begin - 1], begins[begin + 1 : end + 1])
     )
     if gone := sorted(set(first["rank"]) - set(second["rank"])):
-        silent = set(found.events[found.events["kind"] == "silent"]["rank"])
+        silent = set(findings.events[findings.events["kind"] == "silent"]["rank"])
         how = "fell silent" if set(gone) <= silent else "ended"
         return f"{listed(gone)} {how} then."
     spent = [part.groupby("rank")[["updates", *PARTS]].sum() for part in (first, second)]
@@ -138,10 +140,10 @@ def _why(found: Findings, whole: pd.DataFrame, begin: int, end: int) -> str:
     return f"Then updates {who}took longer: {where(more)}."
 
 
-def one_policy(found: Findings) -> Verdict:
-    """Whether ranks stayed close to one another, beside the way that they went together."""
-    data = found.consensus
-    if found.run.size < 2:
+def one_policy(findings: Findings) -> Verdict:
+    """Judge whether ranks stayed close to one another, beside the way that they went together."""
+    data = findings.consensus
+    if findings.run.size < 2:
         return Verdict("good", "A single rank has one policy")
     if data.empty or data["instant"].nunique() < 3:
         return Verdict("unknown", TOO_EARLY, "Measuring consensus takes three snapshots of the parameters.")
@@ -151,27 +153,29 @@ def one_policy(found: Findings) -> Verdict:
     radius = end["relative_distance"].max()
     share = _own_share(end)
     numbers = f"In the last fifth of the run, the parameters of each rank were within {radius:.2%} of their mean."
-    if found.begins_late:
+    if findings.begins_late:
         return Verdict("unknown", BEGINS_LATE, numbers)
     numbers += f" Of what the ranks have changed since the start, {1 - share:.0%} is common to all."
-    alone = " They exchange nothing." if exchange(found) == "none" else ""
+    alone = " They exchange nothing." if exchange(findings) == "none" else ""
     if share > APART:
         return Verdict("bad" if not alone else "look", "The ranks have drifted apart", numbers + alone)
     each = end.groupby("rank")["distance_to_mean"].median()
     far = each.index[each > FAR * each.median()]
     if len(far) and len(each) > 2:
         return Verdict("look", f"{listed(far)} {'is' if len(far) == 1 else 'are'} far from the others", numbers)
-    absent = set(range(found.run.size)) - set(each.index)
+    absent = set(range(findings.run.size)) - set(each.index)
     return Verdict("good", f"The {'remaining ' * bool(absent)}ranks are in consensus", numbers)
 
 
 def late(data: pd.DataFrame) -> pd.DataFrame:
-    """The last fifth of the instants."""
+    """Select the last fifth of the instants."""
     return data[data["instant"] >= data["instant"].quantile(0.8)]
 
 
 def _own_share(late: pd.DataFrame) -> float:
-    """Of the way since the first instant, what is not that of the mean: 0 for one policy, towards 1 for strangers."""
+    """Compute the share of the way since the first instant that is not the mean's: 0 for one policy, near 1 for
+    strangers.
+    """
     moved = float((late["moved"] ** 2).mean())
     return float(np.sqrt((late["distance_to_mean"] ** 2).mean() / moved)) if moved else 0.0
 
@@ -187,19 +191,19 @@ ENDS = {
 }
 
 
-def ended(found: Findings) -> Verdict:
-    """How the run's last start came to its end."""
-    outcome = found.outcome
-    last = f"The last record is at {clock_time(found.last_s)}."
+def ended(findings: Findings) -> Verdict:
+    """Say how the run's last start came to its end."""
+    outcome = findings.outcome
+    last = f"The last record is at {clock_time(findings.last_s)}."
     if outcome.is_running:
         return Verdict("unknown", "It is still running", last)
     if outcome.was_killed:
         more = f"{last} It was probably killed; gala-mpi status checks that."
         return Verdict("bad", "It did not exit cleanly", more)
     code = outcome.end.code
-    stops = found.events[found.events["kind"] == "stopped"]
+    stops = findings.events[findings.events["kind"] == "stopped"]
     # A stop that was resumed from lies before its checkpoint.
-    if code == 0 and (stops["end_s"] > found.run.segments[-1].begin_s).any():
+    if code == 0 and (stops["end_s"] > findings.run.segments[-1].begin_s).any():
         return Verdict("good", "It finished early", f"A callback or --stop-at-return ended it. {last}")
     if code is not None and outcome.at_time_limit:
         more = f"{last} The budget is not spent; --resume continues the run."
@@ -210,11 +214,11 @@ def ended(found: Findings) -> Verdict:
     return Verdict(tone, head, f"{last}" + (f" Exit code {code}." if code else ""))
 
 
-def _kills(found: Findings) -> list[str]:
-    """A sentence on the starts before the last in which no rank closed its file, if there are any."""
+def _kills(findings: Findings) -> list[str]:
+    """Make a sentence on the starts before the last in which no rank closed its file, if there are any."""
     killed = [
         (segment.number + 1, following.begin_s)
-        for segment, following in itertools.pairwise(found.run.segments)
+        for segment, following in itertools.pairwise(findings.run.segments)
         if following.resumed and all(map(left_open, segment.files.values()))
     ]
     if not killed:
@@ -242,31 +246,31 @@ WRONG = {
 }
 
 
-def wrong(found: Findings) -> Verdict:
-    """What else the events say."""
-    said = []
+def wrong(findings: Findings) -> Verdict:
+    """Say what else the events show."""
+    sentences = []
     for kind, text in WRONG.items():
-        events = found.events[found.events["kind"] == kind]
+        events = findings.events[findings.events["kind"] == kind]
         if len(events):
             ranks = sorted(set(events["rank"]))
             verbs = {"have": "has", "were": "was"} if len(ranks) == 1 else {"have": "have", "were": "were"}
             verbs |= {"count": len(events), "s": "s"[: len(events) > 1]}
-            said.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
-    kills = _kills(found)
-    if not said and (end := ended(found)).tone in ("bad", "look") and found.outcome.end.code != 75:
+            sentences.append(text.format(listed(ranks), clock_time(events["begin_s"].min()), **verbs))
+    kills = _kills(findings)
+    if not sentences and (end := ended(findings)).tone in ("bad", "look") and findings.outcome.end.code != 75:
         more = "".join(f" {text}." for text in kills)
         return Verdict(end.tone, end.head, f"The metrics do not say why; see the job's output.{more}")
-    said += kills
-    warnings = [*found.events["what"][found.events["kind"] == "warning"], *baselines.warnings(found)]
-    if said == kills and kills and warnings:
-        said.append(f"The first warning: {warnings[0]}")
-    if not said:
+    sentences += kills
+    warnings = [*findings.events["what"][findings.events["kind"] == "warning"], *baselines.warnings(findings)]
+    if sentences == kills and kills and warnings:
+        sentences.append(f"The first warning: {warnings[0]}")
+    if not sentences:
         if not warnings:
             return Verdict("good", "No errors or warnings were recorded")
         count = f"{len(warnings)} warnings" if len(warnings) > 1 else "a warning"
         return Verdict("look", f"Nothing but {count}", f"The first: {warnings[0]}")
-    grave = {"missing", "failed", "silent", "diverged"} & set(found.events["kind"])
-    return Verdict("bad" if grave else "look", said[0], "".join(f"{text}. " for text in said[1:]).rstrip())
+    grave = {"missing", "failed", "silent", "diverged"} & set(findings.events["kind"])
+    return Verdict("bad" if grave else "look", sentences[0], "".join(f"{text}. " for text in sentences[1:]).rstrip())
 
 
 QUESTIONS: tuple[tuple[str, str, Callable[[Findings], Verdict]], ...] = (
@@ -280,9 +284,9 @@ QUESTIONS: tuple[tuple[str, str, Callable[[Findings], Verdict]], ...] = (
 """Each with the section of the page that shows more, and who answers it."""
 
 
-def exchange(found: Findings) -> str:
-    """The setting of that name; empty if the configuration has none."""
+def exchange(findings: Findings) -> str:
+    """Return the setting --exchange; empty if the configuration has none."""
     try:
-        return found.run.setting("exchange")
+        return findings.run.setting("exchange")
     except RunError:
         return ""

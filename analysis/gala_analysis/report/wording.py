@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-# Of many ranks or instants, so many are named.
+# Of many ranks or instants, this many are named.
 NAMED = 5
 TOO_EARLY = "Too early to tell"
 BEGINS_LATE = "The files of the first start are missing"
@@ -21,20 +21,20 @@ class Verdict:
 
 
 def listed(ranks: Iterable[int]) -> str:
-    """Ranks by name, the first few of many."""
+    """Name ranks; of many, the first few."""
     ranks = list(ranks)
     names = [*map(str, ranks[:NAMED]), *([f"{len(ranks) - NAMED} more"] if len(ranks) > NAMED else [])]
     return f"Rank {names[0]}" if len(names) == 1 else f"Ranks {', '.join(names[:-1])} and {names[-1]}"
 
 
 def clock_time(seconds: float) -> str:
-    """An instant of the run, as people say it."""
+    """Format an instant of the run, as people say it."""
     length = lasting(seconds)
     return f"minute {length.removesuffix(' min')}" if " h " not in length and length.endswith(" min") else length
 
 
 def lasting(seconds: float) -> str:
-    """A length of time."""
+    """Format a length of time."""
     if seconds < 180:
         return f"{seconds:.0f} s"
     if seconds < 600:

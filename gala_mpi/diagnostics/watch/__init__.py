@@ -1,4 +1,4 @@
-"""The command `gala-mpi watch`: a run as it goes on, by what its ranks write. No MPI, no torch.
+"""The command `gala-mpi watch`: a running run, by what its ranks write. It needs neither MPI nor torch.
 
-Imports `storage` and the ground; imported by `cli` alone. Entry point: `command.run`.
+`observer` reads the run into a `view.View`, which `command` prints or `screen` draws.
 """

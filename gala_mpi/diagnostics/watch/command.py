@@ -1,4 +1,4 @@
-"""A run as it goes on, from any machine that sees its folder: gala-mpi watch runs/pong"""
+"""The command `gala-mpi watch`: waits for a run to begin, and then shows it on a terminal or prints lines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ON_A_TERMINAL_S = 2.0
 ELSEWHERE_S = 30.0
 # Of the time between refreshes, for reading: hundreds of ranks take their turns.
 SHARE = 0.1
-# Until it is known whether a run goes on.
+# Until it is known whether a run is running.
 AGAIN_S = 0.2
 # How long a job may be queued, and how often its folder is looked for.
 QUEUED_S = 7 * 24 * 3600.0
@@ -91,13 +91,13 @@ def _wait_for_run(folder: Path) -> None:
             reason = f"no run has begun in {folder} within {duration(QUEUED_S)}; check the path, and the job's output"
             raise ConfigError.because(RUN, reason)
         if now_s - expected_s >= STARTED_WITHIN_S:
-            remedy = "check the path, or make the folder to wait for it"
-            raise ConfigError.because(RUN, f"{folder} does not exist, and no queued job of yours was found; {remedy}")
+            hint = "check the path, or make the folder to wait for it"
+            raise ConfigError.because(RUN, f"{folder} does not exist, and no queued job of yours was found; {hint}")
         time.sleep(FOLDER_EVERY_S)
 
 
 def _is_unused(folder: Path) -> bool:
-    """Whether a folder is missing, or has nothing but the temporary files of a run that is just beginning."""
+    """Return whether a folder is missing, or has nothing but the temporary files of a run that is just beginning."""
     try:
         return all(SCRATCH.fullmatch(path.name) for path in folder.iterdir())
     except FileNotFoundError:
@@ -120,7 +120,7 @@ def _wait_for_resume(observer: Observer, within_s: float) -> tuple[Event, ...]:
 
 
 def _known(observer: Observer, within_s: float) -> View:
-    """The run, once it is known whether it goes on."""
+    """Look until it is known whether the run is running."""
     while not (view := observer.look(within_s)).known:
         time.sleep(AGAIN_S)
     return view
@@ -128,22 +128,22 @@ def _known(observer: Observer, within_s: float) -> View:
 
 def _print_lines(observer: Observer, every_s: float) -> None:
     """Print a line at each look, after those of new events, until the run is over."""
-    told = set(_wait_for_resume(observer, SHARE * every_s))
+    printed = set(_wait_for_resume(observer, SHARE * every_s))
     while True:
         view = _known(observer, SHARE * every_s)
         if view.over:
             # The last line covers all ranks, not only those whose turn it was.
             view = observer.look(math.inf)
-        new = tuple(event for event in view.events if event not in told)
+        new = tuple(event for event in view.events if event not in printed)
         output.say("\n".join([*event_lines(new), status_line(view)]))
         if view.over:
             return
-        told.update(new)
+        printed.update(new)
         time.sleep(every_s)
 
 
 def _on_a_terminal() -> bool:
-    """Whether somebody looks, and can press keys. Launchers hand out terminals without a size."""
+    """Return whether somebody looks, and can press keys. Launchers hand out terminals without a size."""
     try:
         return all(os.isatty(stream) for stream in range(3)) and os.get_terminal_size(1).columns > 0
     except OSError:

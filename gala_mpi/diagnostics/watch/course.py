@@ -22,25 +22,25 @@ class CurvePoints:
         self._points += [point for point in points if np.isfinite(point).all()]
         if len(self._points) > MOST_POINTS:
             points = self.points()
-            _, kept = np.unique(_parts(points[:, 0], MOST_POINTS // 2), return_index=True)
-            self._points = [(time_s, value) for time_s, value in points[kept].tolist()]
+            _, firsts = np.unique(_parts(points[:, 0], MOST_POINTS // 2), return_index=True)
+            self._points = [(time_s, value) for time_s, value in points[firsts].tolist()]
 
     def points(self) -> Numbers:
-        """All of them, (n, 2), in the order of time."""
+        """Return all points, (n, 2), in the order of time."""
         return np.array(sorted(self._points), float).reshape(-1, 2)
 
 
 def _parts(times: Numbers, count: int) -> npt.NDArray[np.int64]:
-    """In which of `count` equal parts of the time each of these is, which ascend."""
+    """Return in which of `count` equal parts of their span each of some ascending times lies."""
     share = (times - times[0]) / max(times[-1] - times[0], 1e-9)
     parts: npt.NDArray[np.int64] = np.minimum(share * count, count - 1).astype(np.int64)
     return parts
 
 
 def means(points: Numbers, count: int) -> list[float]:
-    """The mean value in each of `count` equal parts of the time; a part without a point has that before it.
+    """Average the points in each of `count` equal parts of the time. A part without a point repeats the one before.
 
-    Empty without points.
+    Without points, the list is empty.
     """
     if not len(points):
         return []
@@ -50,5 +50,5 @@ def means(points: Numbers, count: int) -> list[float]:
     counts = np.bincount(part, minlength=count)
     # The first part has the first point.
     last = np.maximum.accumulate(np.where(counts > 0, np.arange(count), 0))
-    found: list[float] = (sums[last] / counts[last]).tolist()
-    return found
+    averages: list[float] = (sums[last] / counts[last]).tolist()
+    return averages

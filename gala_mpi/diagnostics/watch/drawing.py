@@ -8,7 +8,14 @@ EIGHTHS = " ▁▂▃▄▅▆▇█"
 
 
 def area(values: Sequence[float], height: int, low: float, high: float) -> list[str]:
-    """The area under a curve, one column a value, in `height` lines from the top: empty at `low`, full at `high`."""
+    """Draw the area under a curve as lines of characters, from the top.
+
+    Args:
+        values: One for each column.
+        height: The number of lines.
+        low: The value of an empty column.
+        high: The value of a full column.
+    """
     scale = height * 8 / (high - low) if high > low else 0.0
     # The lowest value is seen too.
     levels = [max(round((value - low) * scale), 1) for value in values]
@@ -16,6 +23,6 @@ def area(values: Sequence[float], height: int, low: float, high: float) -> list[
 
 
 def bar(share: float, width: int) -> tuple[str, str]:
-    """A bar of progress: what is done, and the rest."""
+    """Draw a bar of progress as two texts: what is done, and the rest."""
     done = round(min(max(share, 0.0), 1.0) * width)
     return "━" * done, "─" * (width - done)

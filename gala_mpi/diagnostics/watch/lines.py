@@ -11,7 +11,7 @@ NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
 
 
 def cells(rank: RankView) -> tuple[str, ...]:
-    """A rank's numbers, in the order of NAMES."""
+    """Format a rank's line, in the order of NAMES."""
     return (
         str(rank.rank),
         rank.state,
@@ -24,7 +24,7 @@ def cells(rank: RankView) -> tuple[str, ...]:
 
 
 def status_line(view: View) -> str:
-    """How the run stands, in one line."""
+    """Say in one line how the run stands."""
     mean = legible(view.mean_return, 2, commas=False)
     returns_text = f"mean return {mean} over {view.episodes_text}" if view.episodes else "no episode since this start"
     running = sum(rank.state == RUNNING for rank in view.ranks)
@@ -45,12 +45,12 @@ def status_line(view: View) -> str:
 
 
 def event_lines(events: tuple[Event, ...]) -> Iterator[str]:
-    """A line for each event."""
+    """Yield a line for each event."""
     return (f"{clock(event.time_s)}  |  {event.text}" for event in events)
 
 
 def table_lines(view: View) -> Iterator[str]:
-    """The run, its events, and a line for each rank under the columns' names."""
+    """Yield the run's state, its events, and a table of its ranks."""
     yield f"{view.name}: {view.task}"
     yield status_line(view)
     yield from event_lines(view.events)

@@ -95,7 +95,7 @@ class WatchedRank:
 
     @property
     def steps_per_s(self) -> float:
-        """Its speed over the last SPEED_OVER_S; NaN if that is not known."""
+        """The rank's speed over the last SPEED_OVER_S; NaN if that is not known."""
         if not self._counts or self._counts[-1][0] <= self._counts[0][0]:
             return math.nan
         begin_s, begin_steps = self._counts[0]

@@ -1,4 +1,4 @@
-"""Asks the machine's scheduler whether a job is still to begin. Local."""
+"""Asks the machine's scheduler whether a job is still to begin."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ ANSWER_WITHIN_S = 30.0
 
 
 def has_queued_job() -> bool:
-    """Whether Slurm, PBS or LSF lists a job of this user that waits. One that does not answer in time may have one."""
+    """Return whether Slurm, PBS or LSF lists a waiting job of this user. One that does not answer may have one."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):

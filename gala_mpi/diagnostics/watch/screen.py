@@ -99,7 +99,7 @@ class Head(Widget):
     silent_s = 0.0
 
     def render(self) -> Text:
-        """Three lines."""
+        """Draw three lines."""
         view = self.view
         width = self.size.width
         if view is None:
@@ -144,13 +144,13 @@ class Curve(Widget):
         self._points: Numbers | None = None
 
     def show(self, points: Numbers, now: str) -> None:
-        """Draw these points; `now` is the number of now, in words."""
+        """Draw these points, with the text `now` for the present value."""
         self._points = points
         self.border_subtitle = now
         self.refresh()
 
     def render(self) -> Text:
-        """The area, with its least and greatest value on the left."""
+        """Draw the area, with its least and greatest value on the left."""
         if self._points is None or not len(self._points) or self.size.height < 1:
             return Text("nothing yet", "dim")
         margin = 0
@@ -159,13 +159,13 @@ class Curve(Widget):
         # The labels narrow the area, which changes its means, and so the labels.
         while margin < needed:
             margin = needed
-            found = means(self._points, max(self.size.width - margin, 1))
-            high = max(found)
-            low = 0.0 if self._from_zero else min(found)
+            values = means(self._points, max(self.size.width - margin, 1))
+            high = max(values)
+            low = 0.0 if self._from_zero else min(values)
             labels = [number(value, self._digits) for value in (high, low)]
             needed = max(map(len, labels)) + 1
         text = Text(no_wrap=True)
-        for index, line in enumerate(area(found, height, low, high)):
+        for index, line in enumerate(area(values, height, low, high)):
             label = labels[0] if index == 0 else labels[1] if index == height - 1 else ""
             colour = Color.parse(self._colour).darken(0.35 * index / height).hex
             text.append(f"{label:>{margin - 1}} ", "dim").append(line, colour).append("\n")
@@ -177,7 +177,7 @@ class EventList(Static):
     """What has happened, the newest first."""
 
     def show(self, events: tuple[Event, ...]) -> None:
-        """Show them."""
+        """Show these events."""
         text = Text(no_wrap=True, overflow="ellipsis")
         for event in reversed(events):
             colour = COLOURS.get(event.kind, "dim")
@@ -189,11 +189,11 @@ class Help(ModalScreen[None]):
     """The keys, and what the words mean."""
 
     def compose(self) -> ComposeResult:
-        """One box."""
+        """Make the box of help."""
         yield Static(HELP)
 
     def on_key(self) -> None:
-        """Close it."""
+        """Close the help."""
         self.dismiss()
 
 
@@ -233,7 +233,7 @@ class Ranks(DataTable[Text]):
         self.refresh()
 
     def show(self, ranks: tuple[RankView, ...]) -> None:
-        """Show them in the order that is chosen. Cells that stay as they are cost nothing."""
+        """Show the ranks in the chosen order. Cells that stay as they are cost nothing."""
         self._ranks = ranks
         key = COLUMNS[self.by][2]
 
@@ -331,7 +331,7 @@ class WatchApp(App[None]):
         self._observer = threading.Thread(target=self._observe, name="observer", daemon=True)
 
     def compose(self) -> ComposeResult:
-        """From top to bottom."""
+        """Make the widgets, from top to bottom."""
         yield self._head
         yield self._metrics
         yield Horizontal(self._returns, self._speeds, id="curves")
@@ -384,7 +384,7 @@ class WatchApp(App[None]):
         self._ranks.sort_by((self._ranks.by + 1) % len(COLUMNS), falling=False)
 
     def action_reverse(self) -> None:
-        """Sort reverse the order."""
+        """Reverse the order of the ranks."""
         self._ranks.sort_by(self._ranks.by, not self._ranks.falling)
 
     def action_help(self) -> None:

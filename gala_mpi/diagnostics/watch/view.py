@@ -47,13 +47,13 @@ class Event:
 
     @property
     def text(self) -> str:
-        """It in words."""
+        """The event in words."""
         return f"{self.kind}: {spans(self.ranks)}" + (f", {self.detail}" if self.detail else "")
 
 
 @dataclass(frozen=True)
 class View:
-    """A run now. `over` is whether nothing more is to come; the curves are those of `course.CurvePoints`."""
+    """A run now. `over` says that nothing more is to come. `returns` and `speeds` are points (n, 2) over time."""
 
     name: str
     task: str
@@ -85,12 +85,12 @@ class View:
 
     @property
     def metrics_text(self) -> str:
-        """Those in words; empty without any."""
+        """The user's metrics in words; empty without any."""
         return ", ".join(f"{name} {value:.4g}{covered}" for name, value, covered in self.metrics)
 
     @property
     def known(self) -> bool:
-        """Whether it is known by now if the run goes on."""
+        """Whether it is known by now if the run is running."""
         return self.state != LOOKING
 
     @property
@@ -106,10 +106,10 @@ class View:
 
 
 def number(value: float, digits: int = 0) -> str:
-    """A number for people; a dash for what is not known."""
+    """Format a number for people, or a dash if it is not known."""
     return legible(value, digits) if math.isfinite(value) else "-"
 
 
 def clock(seconds: float) -> str:
-    """Hours, minutes and seconds; a dash for what is not known."""
+    """Format hours, minutes and seconds, or a dash if they are not known."""
     return str(timedelta(seconds=round(seconds))) if 0 <= seconds < 1e9 else "-"

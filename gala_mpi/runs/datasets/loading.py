@@ -1,4 +1,4 @@
-"""Reads transitions for a replay: all of them, or as many as it has room for. Local; it runs no code of theirs."""
+"""Reads transitions for a replay: all of them, or as many as it has room for. It runs no code that they name."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ log = logging.getLogger(__name__)
 
 
 def joined(parts: Iterable[Array], spaces: Spaces) -> Array:
-    """All rows in one array."""
+    """Concatenate rows of these spaces."""
     return np.concatenate([np.zeros(0, spaces.row), *parts])
 
 
 def has_spaces(file: StoredFile) -> bool:
-    """Whether the file's spaces can be read. Warns if not."""
+    """Return whether the file's spaces can be read, and warn if not."""
     try:
         Spaces.read(file.about)
     except ValueError as error:
@@ -40,9 +40,13 @@ def has_spaces(file: StoredFile) -> bool:
 
 
 def newest(files: Sequence[StoredFile], share: float, spaces: Spaces, *, bounds: bool = True) -> Iterator[Array]:
-    """This `share` of each file's rows, from its end. Raises ValueError if they are not of these `spaces`.
+    """Yield the newest rows of some files. Raises ValueError if they do not fit the spaces.
 
-    Rows without the history of the `spaces`, or with another, get their windows anew.
+    Args:
+        files: The files of transitions.
+        share: The share of each file's rows to take, from its end.
+        spaces: The spaces to convert to. Rows without their history, or with another, get their windows anew.
+        bounds: Whether the bounds of the spaces must agree too.
     """
     plain = spaces.plain
     for file in files:
@@ -62,18 +66,22 @@ def _episodes(dataset: Dataset, spaces: Spaces, most: int) -> Array:
     columns = spaces.plain.columns_in(dataset.spaces)
     with closing(dataset.episodes(most)) as episodes:
         parts = (episode_with_windows(spaces.plain.adopt(rows, columns), spaces)[chosen] for rows, chosen in episodes)
-        found = joined(parts, spaces)
+        transitions = joined(parts, spaces)
     if spaces.history is None:
-        return found
-    is_continued = np.isin(found["trajectory"], list(dataset.continued_episodes()))
-    known: Array = found[~is_continued | has_whole_window(found["step"], spaces.history)]
+        return transitions
+    is_continued = np.isin(transitions["trajectory"], list(dataset.continued_episodes()))
+    known: Array = transitions[~is_continued | has_whole_window(transitions["step"], spaces.history)]
     return known
 
 
 def load(source: Path, spaces: Spaces, most: int, environment: EnvironmentConfig | None = None) -> tuple[Array, int]:
-    """Up to `most` transitions of a run, an evaluation or a Minari dataset, and how many it has. Raises UsageError.
+    """Load transitions for --replay-from. Returns them and the number that the source has. Raises UsageError.
 
-    It warns of values outside the `spaces`, and of a source that names another `environment`.
+    Args:
+        source: The folder of a run, of an evaluation, or of a Minari dataset.
+        spaces: The spaces to convert to. Values outside them get a warning.
+        most: The greatest number of transitions to load.
+        environment: The settings to compare the source's with; a difference gets a warning.
     """
     try:
         if folder := data_folder(source):
@@ -110,20 +118,20 @@ def _warn_of_origins(source: Path, origins: Iterable[Origin | None], own: Origin
     key = read_key(run_of(source))
     differences = (difference for origin in origins if origin for difference in own.differences(origin, key))
     if named := "; ".join(dict.fromkeys(differences)):
-        found = f"{source} has transitions from other settings of the environment ({named})"
-        log.warning("--replay-from: %s; if its dynamics or rewards differ, leave it out", found)
+        finding = f"{source} has transitions from other settings of the environment ({named})"
+        log.warning("--replay-from: %s; if its dynamics or rewards differ, leave it out", finding)
 
 
 def check_source(source: Path) -> None:
     """Raise ConfigError if the folder has no file for `load` to read."""
     with reaching("replay_from", source):
-        found = data_folder(source) or _files(source)
-    if not found:
+        files = data_folder(source) or _files(source)
+    if not files:
         raise _empty(source)
 
 
 def run_of(source: Path) -> Path:
-    """The folder of the run that `source` names, which may be its folder of transitions."""
+    """Return the folder of the run that `source` names, which may be its folder of transitions."""
     return source.parent if source.name == FOLDER and not transition_files(source) else source
 
 

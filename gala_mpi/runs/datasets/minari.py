@@ -1,4 +1,4 @@
-"""Writes the transitions of a run as a Minari dataset. Local; it needs the extra `minari`."""
+"""Writes the transitions of a run as a Minari dataset. It needs the extra `minari`."""
 
 from __future__ import annotations
 
@@ -162,7 +162,9 @@ def _rounded_parts(observations: Observations, largest: Array, windowed: bool) -
 
 
 def _episodes(chunks: Iterable[Array], count: int) -> list[tuple[Array, bool]]:
-    """The episodes in a file of `count` rows, and whether each has its start. One that breaks off is truncated."""
+    """Split a file of `count` rows into episodes, each with whether it has its start. One that breaks off is
+    truncated.
+    """
     if not (valid := list(filter(len, chunks))):
         return []
     rows = np.concatenate(valid)
@@ -174,10 +176,10 @@ def _episodes(chunks: Iterable[Array], count: int) -> list[tuple[Array, bool]]:
     return list(zip(np.split(rows, firsts), starts[[0, *firsts]].tolist(), strict=True))
 
 
-def _buffer(observed: Space, taken: Space, rows: Array) -> Any:
+def _buffer(observation_space: Space, action_space: Space, rows: Array) -> Any:
     return EpisodeBuffer(
-        observations=nested(observed, np.vstack([rows["observation"], rows["next_observation"][-1:]])),
-        actions=list(rows["action"].reshape(len(rows), *(taken.shape or ()))),
+        observations=nested(observation_space, np.vstack([rows["observation"], rows["next_observation"][-1:]])),
+        actions=list(rows["action"].reshape(len(rows), *(action_space.shape or ()))),
         rewards=rows["reward"].tolist(),
         terminations=rows["terminated"].tolist(),
         truncations=rows["truncated"].tolist(),

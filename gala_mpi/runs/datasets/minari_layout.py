@@ -1,4 +1,4 @@
-"""Converts between flat rows and the nested arrays and keys of a Minari dataset. Local."""
+"""Converts between flat rows and the nested arrays and keys of a Minari dataset."""
 
 from __future__ import annotations
 

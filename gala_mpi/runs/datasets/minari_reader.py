@@ -1,4 +1,4 @@
-"""Reads Minari datasets with the package of that name (the extra `minari`). Local."""
+"""Reads Minari datasets with the package of that name, which the extra `minari` installs."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ FLATTENED = "gala_mpi_flattened"
 MAX_ACTION_CHANGE = "gala_mpi_max_action_change"
 # A key of an episode's metadata: it may have begun before its first step, as when a run was resumed within it.
 CONTINUED = "gala_mpi_continued"
-# A dataset is thinned in stretches of at most so many steps of one episode.
+# A dataset is thinned in stretches of at most this many steps of one episode.
 STRETCH = 256
 
 
 def data_folder(path: Path) -> Path | None:
-    """The folder with the files of the dataset at `path`, if that is one."""
+    """Return the folder with the files of the dataset at `path`, or None if that is no dataset."""
     return next((folder for folder in (path / DATA, path) if (folder / METADATA).is_file()), None)
 
 
@@ -89,7 +89,7 @@ class Dataset:
                 yield rows, slice(None) if chosen is None else np.sort(np.concatenate(chosen[index]))
 
     def continued_episodes(self) -> set[int]:
-        """The ids of the episodes that are marked as CONTINUED."""
+        """Return the ids of the episodes that are marked as CONTINUED."""
         indices = range(self._storage.total_episodes)
         with without_file_locks():
             marks = [about.get(CONTINUED) for about in self._storage.get_episode_metadata(indices)]
@@ -105,15 +105,15 @@ class Dataset:
 
     def _rows(self, episode: dict[str, Any]) -> Array:
         count = len(episode["rewards"])
-        seen = flat(self._storage.observation_space, episode["observations"], "observation")
-        if len(seen) != count + 1:
-            raise ValueError(f"there are {len(seen)} observations for {count} steps")
-        taken = np.asarray(episode["actions"])
+        observations = flat(self._storage.observation_space, episode["observations"], "observation")
+        if len(observations) != count + 1:
+            raise ValueError(f"there are {len(observations)} observations for {count} steps")
+        actions = np.asarray(episode["actions"])
         space = self.spaces.actions.space
         columns = {
-            "observation": seen[:-1],
-            "next_observation": seen[1:],
-            "action": flat(space, taken, "action") if isinstance(space, Box) else taken.reshape(len(taken), -1),
+            "observation": observations[:-1],
+            "next_observation": observations[1:],
+            "action": flat(space, actions, "action") if isinstance(space, Box) else actions.reshape(len(actions), -1),
             "reward": np.ravel(episode["rewards"]),
             "terminated": np.ravel(episode["terminations"]).astype(bool),
             "truncated": np.ravel(episode["truncations"]).astype(bool),

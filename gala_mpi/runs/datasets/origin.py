@@ -1,4 +1,6 @@
-"""Which environment stored transitions came from, and how it differs from another one. Local; it imports no module."""
+"""Which environment stored transitions came from, and how it differs from another. It imports no module that
+they name.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +130,7 @@ class Origin:
 
 
 def _same_name(one: str, other: str) -> bool:
-    """Whether two names are equal, where one of them may lack the module before its colon."""
+    """Return whether two names are equal, where one of them may lack the module before its colon."""
     return one in (other, other.rpartition(":")[2]) or other == one.rpartition(":")[2]
 
 
@@ -137,7 +139,7 @@ def _by_name(conditions: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _differ(name: str, one: Any, other: Any, key: bytes | None) -> bool:
-    """Whether two values, each of which may be a digest, are known to differ."""
+    """Return whether two values, each of which may be a digest, are known to differ."""
     if key is None and is_digest(one) != is_digest(other):
         return False
     key = key or new_key()
@@ -145,7 +147,7 @@ def _differ(name: str, one: Any, other: Any, key: bytes | None) -> bool:
 
 
 def holds_period_means(transitions_format: int, environment: EnvironmentConfig) -> bool:
-    """Tell whether stored transitions hold means over a period, which format 1 observed in place of its end."""
+    """Return whether stored transitions hold means over a period, which format 1 observed in place of its end."""
     if transitions_format > 1 or not environment.is_task_file:
         return False
     # Only a task file needs the plants, which are slow to import.

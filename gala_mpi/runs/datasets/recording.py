@@ -1,4 +1,4 @@
-"""Connects simulators to a file of transitions. Local."""
+"""Connects simulators to a file of transitions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,14 @@ AGENT_BITS = 32
 
 
 def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: int) -> Transcriber:
-    """Have the simulators make transitions, from their next reset on. Raises UsageError."""
+    """Have the simulators make transitions, from their next reset on. Raises UsageError.
+
+    Args:
+        config: The run's settings.
+        simulators: The rank's simulators.
+        segment: The number of this start, which goes into the numbers of the trajectories.
+        rank: This rank, which does too.
+    """
     traits = kind_of(config.environment).traits
     # Transitions have no form for stacked frames and lost lives.
     if traits.frames_per_step:
@@ -36,7 +43,18 @@ def transcribe(config: TrainConfig, simulators: Simulators, segment: int, rank: 
 
 
 def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: int, rank: int) -> TransitionFile:
-    """A new file in `folder` that gets those transitions. The caller flushes and closes it. Raises UsageError."""
+    """Open a file for the transitions that `transcribe` has set up. The caller flushes and closes it.
+
+    Args:
+        config: The run's settings.
+        simulators: The rank's simulators.
+        folder: The folder of the run, or of the evaluation.
+        segment: The number of this start.
+        rank: This rank.
+
+    Raises:
+        UsageError: The file cannot be written.
+    """
     assert simulators.transcriber is not None
     spaces = Spaces.of(simulators)
     settings = config.as_played().as_dict()
@@ -44,11 +62,12 @@ def record(config: TrainConfig, simulators: Simulators, folder: Path, segment: i
         folder.mkdir(parents=True, exist_ok=True)
         environment = concealed(settings, key_for(folder, settings))["environment"]
         about = spaces.described | {"environment": describe_environment(environment)}
-        file = TransitionFile(folder, segment, rank, spaces.row, about, config.record.flush_every_s)
+        file = TransitionFile(folder, segment, rank, spaces.row, about, flush_every_s=config.record.flush_every_s)
     except OSError as error:
         remedy = "free disk space, or choose another folder"
         raise UsageError(f"{folder / FOLDER} cannot be written ({first_line(error)}); {remedy}") from error
-    simulators.transcriber.keep, file.skipped = file.append, simulators.transcriber.skipped
+    simulators.transcriber.keep = file.append
+    file.skipped = simulators.transcriber.skipped
     return file
 
 
@@ -60,7 +79,17 @@ def check_unused(folder: Path | None) -> None:
 
 
 def record_evaluation(config: TrainConfig, simulators: Simulators, folder: Path, rank: int) -> TransitionFile:
-    """As `record`, from the next reset on, into a file that flushes itself. Raises UsageError."""
+    """Record an evaluation's transitions from the next reset on, in a file that flushes itself.
+
+    Args:
+        config: The settings of the evaluated run.
+        simulators: The rank's simulators.
+        folder: The folder of --record-transitions.
+        rank: This rank.
+
+    Raises:
+        UsageError: The transitions cannot be stored.
+    """
     config = replace(config, environment=replace(config.environment, disturb=False))
     transcriber = transcribe(config, simulators, 0, rank)
     file = record(config, simulators, folder, 0, rank)

@@ -1,4 +1,4 @@
-"""Whether stored transitions fit an environment, and their rows in its layout. Local."""
+"""Whether stored transitions fit an environment, and their rows in its layout."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ RELATIVE_ROUNDING = float(np.finfo(np.float32).eps)
 
 @dataclass(frozen=True)
 class Spaces:
-    """Those of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is known.
+    """The spaces of some transitions. `flattened` names the parts that a wrapper has put into one Box, if that is
+    known.
 
     With a `history`, the observations are its windows. With a `max_action_change`, they end with the last action, and
     the actions are moves or corrections.
@@ -50,29 +51,31 @@ class Spaces:
 
     @classmethod
     def read(cls, about: dict[str, Any]) -> Spaces:
-        """The inverse of `described`. Raises ValueError."""
-        seen, taken = spaces_from(about.get("spaces"))
-        spaces = cls(Observations.of(seen), Actions.of(taken), tuple(about.get("flattened", ())))
+        """Read the JSON values of `described`. Raises ValueError."""
+        observation_space, action_space = spaces_from(about.get("spaces"))
+        spaces = cls(Observations.of(observation_space), Actions.of(action_space), tuple(about.get("flattened", ())))
         spaces = replace(spaces, max_action_change=read_changes(about.get("max_action_change", [])))
         return replace(spaces, history=_read_history(about["history"], spaces)) if "history" in about else spaces
 
     @property
     def plain(self) -> Spaces:
-        """Those without the history. A window begins with such an observation, so its columns are the same there."""
+        """The spaces without the history. A window begins with such an observation, so its columns are the
+        same there.
+        """
         return self if self.history is None else replace(self, observations=self.history.plain, history=None)
 
     @property
     def described(self) -> dict[str, Any]:
-        """As JSON values."""
+        """The spaces as JSON values."""
         spaces = describe_spaces(self.observations.space, self.actions.space)
-        found: dict[str, Any] = {"spaces": spaces, "flattened": self.flattened}
+        values: dict[str, Any] = {"spaces": spaces, "flattened": self.flattened}
         if self.max_action_change:
-            found["max_action_change"] = self.max_action_change
+            values["max_action_change"] = self.max_action_change
         if self.history is None:
-            return found
+            return values
         layout = self.history.layout
         plain = self.plain.described["spaces"]
-        return found | {"history": {"changes": layout.changes, "actions": layout.actions, "spaces": plain}}
+        return values | {"history": {"changes": layout.changes, "actions": layout.actions, "spaces": plain}}
 
     @property
     def row(self) -> np.dtype[np.void]:
@@ -80,11 +83,11 @@ class Spaces:
         return transition_type(self.observations, self.actions)
 
     def columns_in(self, other: Spaces, *, bounds: bool = True) -> Array:
-        """Where each observed value lies in the rows of `other`. Raises ValueError, which names what differs."""
+        """Find where each observed value lies in the rows of `other`. Raises ValueError, which names what differs."""
         if not same_changes(self.max_action_change, other.max_action_change):
             here, there = (changes_in_words(one.max_action_change) for one in (self, other))
-            fault = f"--max-action-change is {there} there, but {here} here"
-            raise ValueError(f"{fault}; use the transitions of training under the same limit")
+            reason = f"--max-action-change is {there} there, but {here} here"
+            raise ValueError(f"{reason}; use the transitions of training under the same limit")
         for difference in self._differences(other, bounds):
             raise ValueError(f"{difference}; use transitions of the same environment and wrappers")
         parts = dict(zip(other.observations.boxes, other.observations.parts, strict=True))
@@ -106,23 +109,25 @@ class Spaces:
             yield f"a wrapper flattens {', '.join(other.flattened)} there, but {', '.join(self.flattened)} here"
 
     def adopt(self, rows: Array, columns: Array) -> Array:
-        """Foreign `rows` as its own, given their `columns_in`. Raises ValueError for a value that they cannot hold."""
-        found = np.zeros(len(rows), self.row)
+        """Convert foreign `rows`, given their `columns_in`. Raises ValueError for a value that these spaces cannot
+        hold.
+        """
+        adopted = np.zeros(len(rows), self.row)
         for name in self.row.names or ():
-            fill_column(found, name, rows[name][:, columns] if name.endswith("observation") else rows[name])
+            fill_column(adopted, name, rows[name][:, columns] if name.endswith("observation") else rows[name])
         for name in ("observation", "next_observation", "action", "reward"):
             # Nothing is learned from what follows a termination.
-            values = found[name][~found["terminated"]] if name == "next_observation" else found[name]
+            values = adopted[name][~adopted["terminated"]] if name == "next_observation" else adopted[name]
             if not (
                 np.abs(values.astype(float)) <= (LARGEST_REWARD if name == "reward" else LARGEST_OBSERVATION)
             ).all():
                 raise ValueError(f"a value of {name} is not finite, or too large; remove that episode")
-        return found
+        return adopted
 
     def outside(self, rows: Array) -> Iterator[str]:
         """Yield a phrase if observations of `rows` (n,) leave their bounds, and one if actions do."""
-        seen = [rows["observation"], rows["next_observation"][~rows["terminated"]]]
-        if phrase := _outside(seen, self.observations):
+        observations = [rows["observation"], rows["next_observation"][~rows["terminated"]]]
+        if phrase := _outside(observations, self.observations):
             yield phrase
         if not isinstance(self.actions.space, Box):
             return
@@ -131,14 +136,14 @@ class Spaces:
 
 
 def read_changes(stored: Any) -> tuple[float, ...]:
-    """The `max_action_change` of JSON values. Raises ValueError."""
+    """Read a stored `max_action_change`. Raises ValueError."""
     if not isinstance(stored, list | tuple) or not all(isinstance(value, float) for value in stored):
         raise ValueError("its rate limit is damaged")
     return tuple(stored)
 
 
 def _read_history(described: Any, windows: Spaces) -> History:
-    """Raises ValueError unless it describes these `windows`."""
+    """Read a stored history. Raises ValueError unless it describes these `windows`."""
     try:
         plain = Observations.of(spaces_from(described["spaces"])[0])
         lengths = described["changes"], described["actions"]
@@ -160,8 +165,8 @@ def _outside(arrays: list[Array], layout: Observations) -> str | None:
     low, high = layout.bounds
     slack = ROUNDING + RELATIVE_ROUNDING * np.abs([least, greatest])
     for column in np.flatnonzero((least + slack[0] < low) | (greatest - slack[1] > high)):
-        found = f"{layout.element(int(column))} ranges from {least[column]:g} to {greatest[column]:g}"
-        return f"{found}, outside its bounds of {low[column]:g} to {high[column]:g}"
+        extent = f"{layout.element(int(column))} ranges from {least[column]:g} to {greatest[column]:g}"
+        return f"{extent}, outside its bounds of {low[column]:g} to {high[column]:g}"
     return None
 
 

@@ -1,4 +1,4 @@
-"""Makes the windows of --history for transitions that were stored without them, or with others. Local."""
+"""Makes the windows of --history for transitions that were stored without them, or with others."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from gala_mpi.runs.datasets.spaces import Spaces
 
 
 def episode_with_windows(rows: Array, spaces: Spaces) -> Array:
-    """The plain transitions (n,) of one episode, from its start, as rows of these `spaces`."""
+    """Convert the plain transitions (n,) of one episode, from its start, to rows of these `spaces`."""
     return rows if spaces.history is None else _with_windows(rows, np.arange(len(rows)), spaces, spaces.history)
 
 
 def has_whole_window(ages: Array, history: History) -> Array:
-    """Whether so many known steps (n,) before a row determine its window, wherever its episode began."""
+    """Return whether the `ages` (n,) of known steps before each row determine its window, wherever its
+    episode began.
+    """
     return ages >= max(history.layout.changes, history.layout.actions)
 
 
 def episode_starts(rows: Array, *, damaged: bool) -> Array:
-    """Which of a file's rows (n,), sorted by trajectory and step, surely begin an episode.
+    """Mark those of a file's rows (n,), sorted by trajectory and step, that surely begin an episode.
 
     `damaged` says that any gap in the steps may stand for lost rows.
     """
@@ -35,10 +37,10 @@ def episode_starts(rows: Array, *, damaged: bool) -> Array:
 
 
 def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
-    """The plain transitions (n,) of one file as rows of these `spaces`, which have a history, in the same order.
+    """Convert the plain transitions (n,) of one file to rows of `spaces` with a history, in the same order.
 
-    Where the start of an episode may be missing, the rows whose windows would reach back to it are left out.
-    For `damaged`, see `episode_starts`.
+    Where the start of an episode may be missing, the rows whose windows would reach back to it are left out. For
+    `damaged`, see `episode_starts`.
     """
     history = spaces.history
     assert history is not None
@@ -53,12 +55,12 @@ def file_with_windows(rows: Array, spaces: Spaces, *, damaged: bool) -> Array:
     firsts = np.maximum.accumulate(np.where(follows & ~starts_episode, 0, places))
     ages = places - firsts
     known = starts_episode[firsts] | has_whole_window(ages, history)
-    found: Array = _with_windows(rows, ages, spaces, history)[known]
-    return found[np.argsort(order[known])]
+    windowed: Array = _with_windows(rows, ages, spaces, history)[known]
+    return windowed[np.argsort(order[known])]
 
 
 def _with_windows(rows: Array, ages: Array, spaces: Spaces, history: History) -> Array:
-    """Each of the `rows` (n,) directly follows so many of its episode as its age (n,) says."""
+    """Build the windows of `rows` (n,), each of which directly follows `ages` (n,) rows of its episode."""
     states = history.start(len(rows))
     # All rows run through the steps before them side by side. Earlier ones leave no trace in a window.
     for back in range(max(history.layout.changes, history.layout.actions), 0, -1):
@@ -66,9 +68,9 @@ def _with_windows(rows: Array, ages: Array, spaces: Spaces, history: History) ->
         states = history.after(history.shown(states, earlier["observation"]), earlier["action"])
         states[ages < back] = 0
     windows = history.shown(states, rows["observation"])
-    found = np.zeros(len(rows), spaces.row)
+    windowed = np.zeros(len(rows), spaces.row)
     for name in set(spaces.row.names or ()) - {"observation", "next_observation"}:
-        found[name] = rows[name]
-    found["observation"] = windows
-    found["next_observation"] = history.shown(history.after(windows, rows["action"]), rows["next_observation"])
-    return found
+        windowed[name] = rows[name]
+    windowed["observation"] = windows
+    windowed["next_observation"] = history.shown(history.after(windows, rows["action"]), rows["next_observation"])
+    return windowed
