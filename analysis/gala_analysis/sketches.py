@@ -19,7 +19,7 @@ class Sketches:
     """The sketches of all ranks, one rank after another: what is asked of all together needs two rounds over them.
 
     interval_s: between two instants. dimension: numbers of a sketch. length: instants, numbered from 0 on, of which
-    some may be nobody's. Of a long run some are taken, at even distances, in groups of `together` that follow each other.
+    some may be nobody's. Of a long run some are taken at even distances, in groups of `together` successive ones.
     They are those of `table`: sketches, or gradient_sketches.
     """
 

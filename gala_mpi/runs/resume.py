@@ -55,7 +55,6 @@ FIXED = (
 MEANING = {
     "total_steps": "the learning rate schedule follows the new budget",
     "learning_rate": "applies from now on, scaled by the run's --learning-rate-scaling and --critic-rate-factor",
-    "clip_range": "applies from now on, scaled by the run's --clip-range-scaling",
     "budget": "applies to the remaining steps",
     "simulators": "the batch size may change, and the learning rate with it",
     "total_simulators": "each rank's simulators follow from it",

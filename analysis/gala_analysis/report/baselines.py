@@ -1,7 +1,7 @@
 """What the report says and draws of the baselines that `gala-mpi eval --baseline` has compared a run with.
 
-A comparison counts only if it was evaluated on the run's own environment by the run's policy, and the run has not trained
-since. The others are listed with the reason, but are neither judged nor drawn.
+A comparison counts only if it was evaluated on the run's own environment by the run's policy, and the run has not
+trained since. The others are listed with the reason, but are neither judged nor drawn.
 """
 
 from __future__ import annotations
