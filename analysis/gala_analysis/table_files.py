@@ -57,7 +57,7 @@ def to_parquet(run: Run, folder: Path) -> list[Path]:
             parquet.ParquetWriter(scratch, schema, compression="zstd") as file,
         ):
             for rows in table.pieces():
-                file.write_table(pyarrow.JoinedTable.from_pandas(rows, schema, preserve_index=False))
+                file.write_table(pyarrow.Table.from_pandas(rows, schema, preserve_index=False))
         paths.append(path)
     return paths
 

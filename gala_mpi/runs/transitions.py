@@ -130,9 +130,6 @@ class StoredFile:
             log.warning("%s: %d of its %d transitions are damaged; the others are used", self.path, missing, self.count)
 
 
-Stored = StoredFile
-
-
 def transition_files(run: Path) -> dict[tuple[int, int], Path]:
     """List a run's files of transitions, in order, by segment and rank."""
     names = filter(None, (FILE_NAME.fullmatch(path.name) for path in run.glob(f"{FOLDER}/*.h5")))
