@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from mkdocs.structure.files import File
 
-from gala_mpi import exit_codes
+from gala_mpi import errors as exit_codes
 from gala_mpi.cli.arguments import default_text, explanation, group_settings, synopsis
 from gala_mpi.cli.main import COMMANDS
-from gala_mpi.cli.train_options import defaults
+from gala_mpi.cli.train import defaults
 from gala_mpi.runs.schema import EVENTS, READING, TABLES
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import load_preset, preset_names

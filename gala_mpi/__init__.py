@@ -11,12 +11,11 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gala_mpi.envs.environments import Episode
     from gala_mpi.envs.instance import Instance, current_instance
-    from gala_mpi.envs.solvers.solver_launch import beside_solvers
+    from gala_mpi.envs.simulators import Episode
+    from gala_mpi.envs.solvers.launch import beside_solvers
     from gala_mpi.errors import ConfigError, UsageError
-    from gala_mpi.evaluation.evaluation import Evaluation, evaluate
-    from gala_mpi.evaluation.trained import TrainedPolicy, load_policy
+    from gala_mpi.evaluation.api import Evaluation, TrainedPolicy, evaluate, load_policy
     from gala_mpi.gossip.consensus import DivergedError
     from gala_mpi.gossip.gossip import Gossip
     from gala_mpi.gossip.node_gossip import NodeGossip
@@ -27,8 +26,7 @@ if TYPE_CHECKING:
     from gala_mpi.settings.files import load_preset
     from gala_mpi.signals import Signal, Signals
     from gala_mpi.train.api import train
-    from gala_mpi.train.callbacks.base import Callback
-    from gala_mpi.train.callbacks.state import TrainingState
+    from gala_mpi.train.callbacks import Callback, TrainingState
     from gala_mpi.train.result import Score, TrainingError, TrainingInterrupted, TrainResult
 
 __version__ = "0.4.0"
@@ -66,12 +64,12 @@ __all__ = [
 ]
 # Loaded when it is first asked for: a topology needs neither torch nor MPI.
 _HOME = {
-    "Callback": "train.callbacks.base",
+    "Callback": "train.callbacks",
     "ConfigError": "errors",
     "DisagreementError": "mpi.collective",
     "DivergedError": "gossip.consensus",
-    "Episode": "envs.environments",
-    "Evaluation": "evaluation.evaluation",
+    "Episode": "envs.simulators",
+    "Evaluation": "evaluation.api",
     "Gossip": "gossip.gossip",
     "Instance": "envs.instance",
     "NoRoomError": "mpi.room",
@@ -82,15 +80,15 @@ _HOME = {
     "Topology": "gossip.topology",
     "TrainConfig": "settings",
     "TrainResult": "train.result",
-    "TrainedPolicy": "evaluation.trained",
+    "TrainedPolicy": "evaluation.api",
     "TrainingError": "train.result",
     "TrainingInterrupted": "train.result",
-    "TrainingState": "train.callbacks.state",
+    "TrainingState": "train.callbacks",
     "UsageError": "errors",
-    "beside_solvers": "envs.solvers.solver_launch",
+    "beside_solvers": "envs.solvers.launch",
     "current_instance": "envs.instance",
-    "evaluate": "evaluation.evaluation",
-    "load_policy": "evaluation.trained",
+    "evaluate": "evaluation.api",
+    "load_policy": "evaluation.api",
     "load_preset": "settings.files",
     "make_changing_topology": "gossip.topology",
     "make_topology": "gossip.topology",

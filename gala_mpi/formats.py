@@ -1,8 +1,12 @@
-"""Versions of stored formats, and the one reader and writer of versioned JSON files."""
+"""Versions of stored formats, and the one reader and writer of versioned JSON files.
+
+Text in CSV files that a spreadsheet shows as text, and does not evaluate.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -105,3 +109,13 @@ class JsonFile(Generic[T]):
     def write(self, folder: Path, content: T, run_id: str | None = None) -> None:
         """Replace the file atomically. Raises OSError."""
         write_file(folder / self.name, self.encode(content, run_id))
+
+
+# Where a formula can begin: at the start of a cell, and after what a spreadsheet of another locale splits cells at.
+FORMULA = re.compile(r"""^(?=\s*[=+\-@])|(?<=[;\t\r\n])(?="*[=+\-@])""")
+NUMBER = re.compile(r"-\d+\.?\d*(e[-+]?\d+)?")
+
+
+def as_cell(value: object) -> object:
+    """Put an apostrophe before what a spreadsheet would evaluate as a formula. Numbers stay as they are."""
+    return FORMULA.sub("'", value) if isinstance(value, str) and not NUMBER.fullmatch(value) else value

@@ -92,7 +92,7 @@ def say(text: str) -> None:
         print(f"{text}\n", end="", file=stdout(), flush=True)
 
 
-def complain(text: str) -> None:
+def print_to_stderr(text: str) -> None:
     """Print to standard error, at once."""
     note_printed(text)
     # With its end in one piece: launchers join the lines of several ranks.
@@ -140,7 +140,7 @@ class _Guarded(io.FileIO):
         """Warn once that standard output cannot be written, unless its reader has merely left."""
         if not self._failure_logged and self.fileno() == STDOUT and error.errno not in (errno.EPIPE, errno.EIO):
             self._failure_logged = True
-            complain(f"warning: standard output cannot be written ({error.strerror}): going on without")
+            print_to_stderr(f"warning: standard output cannot be written ({error.strerror}): going on without")
 
 
 def _without_waiting(descriptor: int) -> int:

@@ -9,7 +9,7 @@ import codecs
 import sys
 from pathlib import Path
 
-from gala_mpi.exit_codes import EXIT_CONFIG
+from gala_mpi.errors import EXIT_CONFIG
 from gala_mpi.files import read_file
 
 LARGEST_PIPED_BYTES = 2**24

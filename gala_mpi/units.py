@@ -24,7 +24,7 @@ def rounded(value: float) -> str:
     return legible(value, digits=3)
 
 
-def count_of(count: float, noun: str) -> str:
+def format_count(count: float, noun: str) -> str:
     """Format a whole number with a noun whose plural ends in s: "1 episode", "1,250 episodes"."""
     return f"{count:,.0f} {noun}" if 0.5 < count < 1.5 else f"{count:,.0f} {noun}s"
 
@@ -32,11 +32,11 @@ def count_of(count: float, noun: str) -> str:
 def steps_of_budget(steps: int, budget: int) -> str:
     """Format a run's progress: "32 of 64 steps". Updates are whole, so it may also be "512 steps (budget: 64)"."""
     if steps > budget:
-        return f"{count_of(steps, 'step')} (budget: {budget:,})"
-    return f"{steps:,} of {count_of(budget, 'step')}"
+        return f"{format_count(steps, 'step')} (budget: {budget:,})"
+    return f"{steps:,} of {format_count(budget, 'step')}"
 
 
-def in_units(nbytes: float) -> str:
+def format_bytes(nbytes: float) -> str:
     """Format a number of bytes: "64 MB", "1.2 TB"."""
     size = float(nbytes)
     units = ["bytes", "kB", "MB", "GB", "TB", "PB"]

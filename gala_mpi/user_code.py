@@ -47,7 +47,7 @@ class UserCode:
 
     What would end the program (SystemExit, KeyboardInterrupt and the like, os._exit) becomes an EndedProgramError. An
     exit within C cannot be undone: the process prints its stack, and ends with exit code 1. So does os._exit(0) in a
-    thread of the user's, until `let_go` is called. Outside the main thread only exceptions are translated. Contexts do
+    thread of the user's, until `restore_exit` is called. Outside the main thread only exceptions are translated. Contexts do
     not nest.
     """
 
@@ -164,7 +164,7 @@ def import_named(setting: str, value: str, module: str) -> Any:
         raise ConfigError(setting, value, allowed) from error
 
 
-def let_go() -> None:
+def restore_exit() -> None:
     """Restore os._exit, once the process has finished its work."""
     os._exit = END_OF_PROCESS
 
@@ -176,8 +176,10 @@ def _end_of_process(code: int) -> NoReturn:
         if _inside and threading.current_thread() is threading.main_thread():
             raise SystemExit(code)
         if code % 256 == 0:
-            output.complain("error: a thread of the user's code has ended the program by os._exit(0); it was here:")
-            output.complain("".join(traceback.format_stack()))
+            output.print_to_stderr(
+                "error: a thread of the user's code has ended the program by os._exit(0); it was here:"
+            )
+            output.print_to_stderr("".join(traceback.format_stack()))
             code = 1
         _native.exit_rank(code % 256)
     END_OF_PROCESS(code)
@@ -212,4 +214,4 @@ def log_error(error: BaseException, rank: int, size: int) -> None:
     traced = error.__cause__ if ours else error
     lines = "".join(traceback.format_exception(traced)).splitlines() if traced is not None else []
     for line in [*lines, *([f"{type(error).__name__}: {error}"] if ours else [])]:
-        output.complain(f"[{rank}/{size}] {line}")
+        output.print_to_stderr(f"[{rank}/{size}] {line}")

@@ -16,11 +16,11 @@ import pytest
 from conftest import ROOT
 
 import gala_mpi
-from gala_mpi.cli import dry_run
 from gala_mpi.cli import main as cli
+from gala_mpi.cli import train as dry_run
 from gala_mpi.cli.arguments import group_settings, synopsis
 from gala_mpi.gossip.topology import TOPOLOGIES
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.learning.optimisers import OPTIMISERS
 from gala_mpi.runs.resume import FIXED
 from gala_mpi.runs.schema import READING, TABLES
 from gala_mpi.settings.files import load_preset
@@ -210,7 +210,7 @@ def test_every_message_of_the_troubleshooting_page_is_one() -> None:
     ("file", "row"),
     [
         ("docs/design.md", r"^\| `([a-z][a-z0-9-]+)` \|"),
-        ("gala_mpi/gossip/topology/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
+        ("gala_mpi/gossip/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
     ],
 )
 def test_every_topology_is_in_the_tables(file: str, row: str) -> None:
@@ -268,8 +268,8 @@ def test_every_column_that_a_page_names_exists() -> None:
 
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
-    "analysis.md": ("gala_mpi/train/records/host.py", "gala_mpi/train/records/metrics.py", "analysis/**/*.py"),
-    "base-controller.md": ("gala_mpi/control/corrected.py", "gala_mpi/evaluation/trained.py"),
+    "analysis.md": ("gala_mpi/train/resources.py", "gala_mpi/train/recording.py", "analysis/**/*.py"),
+    "base-controller.md": ("gala_mpi/control/controllers.py", "gala_mpi/evaluation/api.py"),
     "clusters.md": ("jobs/*.sh",),
     "cylinder.md": ("gala_mpi/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
@@ -279,15 +279,15 @@ DESCRIBES = {
         "gala_mpi/export/templates/*.f90.in",
         "gala_mpi/signals.py",
     ),
-    "fault-tolerance.md": ("gala_mpi/train/callbacks/base.py",),
+    "fault-tolerance.md": ("gala_mpi/train/callbacks.py",),
     "fmu.md": ("gala_mpi/plants/**/*.py",),
     "formats.md": (
         "gala_mpi/export/*.py",
-        "gala_mpi/learning/algorithms/ppo/interleaved.py",
-        "gala_mpi/learning/algorithms/off_policy/credit.py",
-        "gala_mpi/envs/transitions.py",
+        "gala_mpi/learning/ppo.py",
+        "gala_mpi/learning/off_policy.py",
+        "gala_mpi/envs/steps.py",
         "gala_mpi/runs/datasets/minari_reader.py",
-        "gala_mpi/runs/prediction.py",
+        "gala_mpi/runs/json_files.py",
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "openfoam.md": ("gala_mpi/plants/**/*.py",),
@@ -297,7 +297,7 @@ DESCRIBES = {
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/plants/task_file.py", "gala_mpi/runs/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/plants/**/*.py",),
-    "trust.md": ("gala_mpi/plants/task_file.py", "gala_mpi/plants/task_conditions.py"),
+    "trust.md": ("gala_mpi/plants/task_file.py", "gala_mpi/plants/task_file.py"),
     "water-heater.md": ("gala_mpi/plants/task_file.py",),
     "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/plants/task_file.py"),
     "using-a-policy.md": (

@@ -27,7 +27,7 @@ from scipy import sparse
 
 from gala_analysis.runs import Run
 from gala_mpi.runs.reader import read_metrics_file
-from gala_mpi.runs.segments import Segment
+from gala_mpi.runs.summary import Segment
 from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
 
 COLUMNS = ["bound", "expected"]

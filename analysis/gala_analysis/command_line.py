@@ -1,4 +1,7 @@
-"""What the commands share: their options, the files that they write, and what they say."""
+"""What the commands share: their options, the files that they write, and what they say.
+
+Tables whose text a spreadsheet shows as text, and does not evaluate.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,22 @@ from typing import Any
 import pandas as pd
 from matplotlib.figure import Figure
 
-from gala_analysis.csv_cells import as_text
 from gala_analysis.runs import Run, read_run
 from gala_analysis.style import look
+from gala_mpi.formats import as_cell
 from gala_mpi.runs.reader import RunError
 
 
-def parser_of(command: str, about: str | None) -> argparse.ArgumentParser:
+def as_text(table: pd.DataFrame) -> pd.DataFrame:
+    """Put an apostrophe before each text of a table that would be a formula. Numbers stay as they are."""
+    table = table.copy()
+    for name in table:
+        if not pd.api.types.is_numeric_dtype(table[name]):
+            table[name] = table[name].map(as_cell)
+    return table.rename(columns=as_cell)
+
+
+def make_parser(command: str, about: str | None) -> argparse.ArgumentParser:
     """Make the parser of a command, whose help is its module's docstring."""
     return argparse.ArgumentParser(
         f"gala-mpi-analysis {command}", description=about, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -41,7 +53,7 @@ def options(command: str, about: str | None, groups: bool = False, out: str = OU
         groups: Whether it can do nothing without groups.
         out: The help of --out.
     """
-    parser = parser_of(command, about)
+    parser = make_parser(command, about)
     parser.add_argument("runs", nargs="+", type=given_path, metavar="RUN", help="folder of a run")
     by = "group runs by this setting, such as exchange or learning-rate"
     parser.add_argument("--by", metavar="SETTING", required=groups, help=by)

@@ -35,7 +35,7 @@ from scipy import stats
 from gala_analysis.command_line import Given, count, options, outputs, read_runs, say, write
 from gala_analysis.learning_curves import curve
 from gala_analysis.style import GREY, drawing, look, plain
-from gala_analysis.tasks import tasks_of
+from gala_analysis.tasks import name_tasks
 from gala_mpi.runs.reader import RunError
 
 RESAMPLES = 2000
@@ -50,7 +50,7 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
     """
     along = "agent_steps" if x == "steps" else "time_s"
     curves = [curve(given.run, window, given.name) for given in runs]
-    tasks = tasks_of(runs)
+    tasks = name_tasks(runs)
     ends = pd.Series([data[along].max() for data in curves], dtype=float).groupby(tasks).transform("min")
     rows = []
     for given, task, data, end in zip(runs, tasks, curves, ends, strict=True):

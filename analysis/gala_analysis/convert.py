@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from gala_analysis import datasets, table_files, trackers
-from gala_analysis.command_line import given_path, parser_of, say
+from gala_analysis.command_line import given_path, make_parser, say
 from gala_analysis.runs import Run, read_run
 from gala_mpi.runs.reader import RunError
 
@@ -42,7 +42,7 @@ WAYS: dict[str, Callable[[Run, Path], list[str]]] = {
 
 def main(arguments: Sequence[str]) -> None:
     """Run the command."""
-    parser = parser_of("convert", __doc__)
+    parser = make_parser("convert", __doc__)
     parser.add_argument("run", type=given_path, metavar="RUN", help="folder of a run")
     parser.add_argument("--to", required=True, type=str.lower, choices=[*WAYS, "minari"], help="see above")
     parser.add_argument("--out", type=given_path, help="folder for the files; default: RUN/FORMAT")

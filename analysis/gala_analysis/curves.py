@@ -16,7 +16,7 @@ import pandas as pd
 from gala_analysis.learning_curves import total
 from gala_analysis.runs import Run
 from gala_analysis.step_counts import step_counts
-from gala_analysis.tables import JoinedTable, tables_of
+from gala_analysis.tables import JoinedTable, read_tables
 from gala_analysis.throughput import speeds, until_the_next_start
 from gala_analysis.user_metrics import MEANINGS, finite
 from gala_mpi.episode_means import SUCCESS
@@ -37,7 +37,7 @@ def curves(run: Run) -> Iterator[tuple[str, pd.DataFrame]]:
     has no row. A point of ALL is the mean over the rows of all ranks, except for SPEED, which is their sum. Raises
     RunError for a run that has not recorded an update yet.
     """
-    tables = {table.name: table for table in tables_of(run) if table.name in TABLES}
+    tables = {table.name: table for table in read_tables(run) if table.name in TABLES}
     counts = until_the_next_start(run, step_counts(run, 1))
     if counts.empty:
         raise RunError(f"{run.folder}: has no record of an update yet; try again once it has trained")

@@ -7,19 +7,19 @@ from pathlib import Path
 
 from gala_mpi.errors import UsageError
 from gala_mpi.runs.reader import RunError
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 
 
 def to_minari(run: Path, folder: Path) -> list[str]:
     """Write the run's transitions as a dataset, and say how to open it. Raises RunError."""
     # It imports Gymnasium, which the rest of the analysis does without.
-    from gala_mpi.runs.datasets.minari import write_dataset
     from gala_mpi.runs.datasets.minari_reader import DATA
+    from gala_mpi.runs.datasets.minari_writer import write_dataset
 
     logging.basicConfig(format="warning: %(message)s")
     try:
         episodes, steps = write_dataset(run, folder)
     except (ValueError, UsageError) as error:
         raise RunError(str(error)) from error
-    size = f"{count_of(episodes, 'episode')}, {count_of(steps, 'step')}"
+    size = f"{format_count(episodes, 'episode')}, {format_count(steps, 'step')}"
     return [f"{folder}: {size}; open it with minari.MinariDataset({str(folder / DATA)!r})"]

@@ -9,11 +9,10 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 import pandas as pd
 
-from gala_analysis.progress import warn
-from gala_analysis.runs import Run
-from gala_mpi.runs.growing_file import left_open
-from gala_mpi.runs.late_warnings import read_late_warnings
-from gala_mpi.units import count_of
+from gala_analysis.runs import Run, warn
+from gala_mpi.runs.json_files import read_late_warnings
+from gala_mpi.runs.reader import left_open
+from gala_mpi.units import format_count
 
 COLUMNS = ["begin_s", "end_s", "rank", "kind", "what"]
 # Of the table `updates`.
@@ -130,7 +129,7 @@ def of_updates(run: Run, apart_s: float) -> tuple[list[Event], pd.DataFrame]:
         alive.append((rank, segment, from_s, time_s[-1], pd.Series(usual_s).median()))
         for kind, parts in kinds.items():
             for _, _, begin_s, end_s, amount in joined(np.concatenate(parts), apart_s):
-                what = OF_UPDATES[kind].format(rows=count_of(amount, "row"), times=count_of(amount, "time"))
+                what = OF_UPDATES[kind].format(rows=format_count(amount, "row"), times=format_count(amount, "time"))
                 detected.append((begin_s, end_s, rank, kind, what))
     return detected, pd.DataFrame(alive, columns=["rank", "segment", "from", "to", "usual_s"])
 

@@ -38,7 +38,7 @@ from gala_analysis.command_line import Given, looks, options, outputs, read_runs
 from gala_analysis.runs import Run
 from gala_analysis.sketches import Sketches
 from gala_analysis.style import GREY, clock, drawing, plain
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 
 COLUMNS = ["begin_s", "end_s", "ranks", "updates", "mixed", "correlation", "diversity"]
 GRADIENTS = "gradient_sketches"
@@ -189,7 +189,7 @@ def main(arguments: Sequence[str]) -> None:
         elif data["correlation"].isna().mean() > 0.5:
             say(
                 f"{given}: mixing hides the correlation: {data['mixed'].median():.0%} of the differences vanish by the "
-                f"next sketch, {count_of(data['updates'].median(), 'update')} later; train with --sketch-gradients, "
+                f"next sketch, {format_count(data['updates'].median(), 'update')} later; train with --sketch-gradients, "
                 "or a smaller --sketch-every-s"
             )
         else:

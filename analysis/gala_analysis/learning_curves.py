@@ -37,7 +37,7 @@ from gala_analysis.runs import Run
 from gala_analysis.step_counts import within_updates
 from gala_analysis.style import clock, drawing, look, plain, scale
 from gala_analysis.tasks import warn_of_mixed_tasks
-from gala_mpi.units import count_of, legible
+from gala_mpi.units import format_count, legible
 
 # Of a long run: the rows of its table, and those of each rank from which steps are interpolated.
 POINTS = 2000
@@ -281,7 +281,7 @@ def draw(curves: dict[Given, pd.DataFrame], bands: dict[str, pd.DataFrame], x: s
         reward_unit = runs[0].attributes("episodes")["units"].get("episode_return", "")
         axes.set_ylabel(f"episode return ({plain(str(reward_unit))})")
         tasks = ", ".join(sorted({f"{plain(run.env_id)}, {run.sizes}" for run in runs}))
-        axes.set_title(f"{tasks}: mean of the last {count_of(window, 'episode')}", wrap=True)
+        axes.set_title(f"{tasks}: mean of the last {format_count(window, 'episode')}", wrap=True)
         if all(data.empty for data in curves.values()):
             axes.text(0.5, 0.5, "no episode has ended yet", transform=axes.transAxes, ha="center")
         else:
@@ -318,7 +318,7 @@ def main(arguments: Sequence[str]) -> None:
         full = trusted(data)
         final, best = (legible(one, 2, commas=False) for one in (last["mean_return"], full["mean_return"].max()))
         say(
-            f"{given}: {count_of(last['episodes'], 'episode')}, {count_of(last['agent_steps'], 'agent step')} in "
+            f"{given}: {format_count(last['episodes'], 'episode')}, {format_count(last['agent_steps'], 'agent step')} in "
             f"{last['time_s']:,.0f} s to the last of them; mean return {final} at the end, "
             f"{best} at best{' (provisional)' * bool(last['provisional'])}"
         )

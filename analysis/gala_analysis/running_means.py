@@ -9,10 +9,9 @@ import pandas as pd
 
 from gala_analysis.runs import Run
 from gala_mpi.episode_means import Mean, RecentEpisodes, pooled
-from gala_mpi.runs.comparable import environment_of
-from gala_mpi.runs.growing_file import left_open
-from gala_mpi.runs.reader import RunError
-from gala_mpi.settings.limits import SIMULATORS
+from gala_mpi.runs.reader import RunError, left_open
+from gala_mpi.runs.stored_settings import environment_key
+from gala_mpi.settings.config import SIMULATORS
 
 # A rank is silent once it has missed this many of its records, or --neighbour-timeout-s has passed if that is longer.
 MISSED_RECORDS = 4
@@ -69,7 +68,7 @@ class RunningMeans:
     def _begin(self, number: int) -> None:
         segment = self._segments[number]
         simulators = self._simulators[number]
-        environment = environment_of(segment.config)
+        environment = environment_key(segment.config)
         before = self._ranks if environment == self._environment else {}
         self._segment = number
         self._environment = environment

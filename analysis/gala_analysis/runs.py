@@ -1,6 +1,15 @@
 """Reading a run's folder: the tables of all ranks and segments as data frames, whole or in pieces.
 
 Reads files that are still being written, and files whose writer was killed. Needs h5py, NumPy and pandas only.
+
+What is said while a run is read: to standard error, as results go to files and standard output.
+
+Lets runs be compared by their --env-kwargs and conditions, while nothing that is written shows a value.
+
+Each run keys its digests differently, and runs before schema 4 have stored the values. So the analysis gives all runs
+digests under one key of its own, which it never stores.
+
+The rows of one rank's file as data frames. `gala_mpi.runs.reader` reads and checks them.
 """
 
 from __future__ import annotations
@@ -9,10 +18,13 @@ import contextlib
 import itertools
 import json
 import math
+import sys
+import time
+import tomllib
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -20,15 +32,117 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_analysis.private_values import without_values
-from gala_analysis.progress import Progress, warn
-from gala_analysis.rank_file import piece_of
+from gala_mpi.files import read_file
 from gala_mpi.runs.lease import LEASE_FILE
-from gala_mpi.runs.private_values import Redactor
-from gala_mpi.runs.reader import TYPES, DamagedError, RunError, lengths_of, read_metrics_file
-from gala_mpi.runs.run_folder import flat_rank_file, rank_file
-from gala_mpi.runs.segments import NAMED, Segment, segments_of
+from gala_mpi.runs.reader import TYPES, DamagedError, RunError, StoredTable, predates, read_metrics_file, table_lengths
+from gala_mpi.runs.run_folder import config_file, flat_rank_file, rank_file
+from gala_mpi.runs.stored_settings import Redactor, arguments_in, concealed, new_key, plain_arguments
+from gala_mpi.runs.summary import NAMED, Segment, read_segments
+from gala_mpi.settings.files import CONFIG_BYTES
 from gala_mpi.settings.upgrade import upgrade_settings
+
+PATIENCE_S = 2.0
+
+
+@cache
+def warn(what: str) -> None:
+    """Print a warning, each text only once."""
+    print(f"warning: {what}", file=sys.stderr)
+
+
+class Progress:
+    """Shows on a terminal how much of some rows is read, if that takes longer than some seconds."""
+
+    def __init__(self, what: str, rows: int) -> None:
+        self._what = what
+        self._rows = rows
+        self._read = 0
+        self._next_s = time.monotonic() + PATIENCE_S
+
+    def read(self, rows: int) -> None:
+        """Count further `rows` as read."""
+        self._read += rows
+        if self._rows and time.monotonic() > self._next_s and sys.stderr.isatty():
+            self._next_s = time.monotonic() + 0.5
+            share = min(self._read / self._rows, 1.0)
+            # The last word on it is none: the line is cleared.
+            print(
+                f"\r\x1b[K{self._what}: {share:.0%}" if share < 0.99 else "\r\x1b[K",
+                end="",
+                file=sys.stderr,
+                flush=True,
+            )
+
+
+KEY = new_key()
+
+
+def without_values(folder: Path, segments: list[Segment]) -> tuple[list[Segment], Redactor]:
+    """Return the segments of a run with digests under KEY, and what removes their values from a text."""
+    configs = [_with_values(folder, segment) for segment in segments]
+    hidden = [replace(one, config=concealed(config, KEY)) for one, config in zip(segments, configs, strict=True)]
+    return hidden, Redactor(argument for config in configs for argument in plain_arguments(config))
+
+
+def _with_values(folder: Path, segment: Segment) -> dict[str, Any]:
+    """Take the values from the segment's configuration file. If that cannot be read, the run's digests stay."""
+    config = segment.config
+    if arguments_in(config) and not plain_arguments(config):
+        with contextlib.suppress(OSError, ValueError, RecursionError):
+            stored = tomllib.loads(read_file(config_file(folder, segment.number), CONFIG_BYTES).decode())
+            return config | {"environment": config["environment"] | arguments_in(stored)}
+    return config
+
+
+def read_piece(
+    file: h5py.File,
+    *,
+    name: str,
+    only: Sequence[str],
+    begin: int,
+    most_bytes: int,
+    most: int | None,
+    labels: Mapping[str, int],
+) -> tuple[pd.DataFrame, int | None]:
+    """Read rows of a table as a frame. Returns it, and where the next piece begins; None after the last.
+
+    Vectors become one object a row, and texts strings. If the file is from before there was such a table, the frame is
+    empty; a column that it lacks is NaN.
+
+    Args:
+        file: An open file of metrics.
+        name: The table's name.
+        only: The columns to read; by default all.
+        begin: The first row.
+        most_bytes: The size of the piece.
+        most: If given, read this many rows of the whole table at even distances.
+        labels: The frame's first columns, each with one value for all rows.
+    """
+    if predates(file, name):
+        empty = dict.fromkeys(only or TYPES[name].names, np.empty(0, object))
+        return pd.DataFrame({**labels, **empty}), None
+    table = StoredTable(file, name)
+    length = table.length
+    dtype = table.dtype
+    wanted = list(only or dtype.names)
+    columns = [column for column in wanted if column in dtype.names]
+    end = begin + max(most_bytes // sum(dtype[column].itemsize for column in columns), 1)
+    rows = slice(begin, end)
+    if most is not None:
+        step = max(-(-length // most), 1)
+        # The last one is the sum of all.
+        rows = slice(max(length - 1, 0) % step, None, step)
+        end = length
+    read = table.read(columns, rows)
+    values = {column: _column(read[column]) if column in columns else np.nan for column in wanted}
+    return pd.DataFrame({**labels, **values}), end if end < length else None
+
+
+def _column(values: np.ndarray) -> np.ndarray | list[Any]:
+    if values.dtype.kind == "S":
+        return [value.decode("utf-8", "replace") for value in values]
+    return list(values) if values.ndim > 1 else values
+
 
 # What the frames that a reader holds take together, and each of them at least.
 HELD_BYTES = 2**25
@@ -158,7 +272,7 @@ class Run:
         for path in (path for segment in self.segments for path in segment.files.values()):
             # What is damaged is reported when its rows are read.
             with contextlib.suppress(DamagedError):
-                lengths.update(read_metrics_file(path, lengths_of))
+                lengths.update(read_metrics_file(path, table_lengths))
         return lengths
 
     def _streams(
@@ -180,7 +294,7 @@ class Run:
             filters = not void and self.last_update(rank, index) < math.inf
             wanted = [*only, "time_s"] if filters and only and "time_s" not in only else only
             labels = {WRITERS.get(name, "rank"): rank, "segment": self.segments[index].number}
-            read = partial(piece_of, name=name, only=wanted, most_bytes=piece_bytes, most=most, labels=labels)
+            read = partial(read_piece, name=name, only=wanted, most_bytes=piece_bytes, most=most, labels=labels)
             while begin is not None:
                 try:
                     # Opened anew for each piece: none is held open, however many ranks there are.
@@ -209,7 +323,7 @@ class Run:
 
         Where a rank did not resume from its own checkpoint, all its earlier rows stay, and updates count anew.
         """
-        later = (segment.went_on(rank) for segment in self.segments[index + 1 :])
+        later = (segment.resumed_update(rank) for segment in self.segments[index + 1 :])
         return min(itertools.takewhile(lambda update: update is not None, later), default=math.inf)
 
     def stays(self, rank: int, index: int, rows: Any) -> Any:
@@ -217,8 +331,8 @@ class Run:
         next update.
         """
         last = self.last_update(rank, index)
-        later = itertools.takewhile(lambda one: one.went_on(rank) is not None, self.segments[index + 1 :])
-        saved_s = min((one.saved_s(rank) for one in later if one.went_on(rank) == last), default=0.0)
+        later = itertools.takewhile(lambda one: one.resumed_update(rank) is not None, self.segments[index + 1 :])
+        saved_s = min((one.saved_s(rank) for one in later if one.resumed_update(rank) == last), default=0.0)
         valid = rows["update"] <= last
         return valid | ((rows["update"] == last + 1) & (rows["time_s"] <= saved_s)) if saved_s else valid
 
@@ -288,7 +402,7 @@ def _sections(config: dict[str, Any]) -> Iterator[Any]:
 def read_run(folder: Path | str) -> Run:
     """Open the run in `folder`. Raises RunError if there is none, or one that cannot be read."""
     folder = Path(folder)
-    run = Run(folder, *without_values(folder, segments_of(folder, warn)))
+    run = Run(folder, *without_values(folder, read_segments(folder, warn)))
     if names := list(itertools.islice(run.missing, NAMED + 1)):
         more = " and others" if len(names) > NAMED else ""
         warn(f"{folder}: no file {', '.join(names[:NAMED])}{more}")

@@ -106,7 +106,7 @@ def fates(run: Run, name: str) -> pd.DataFrame:
     ends = updates.groupby(["rank", "segment"])[columns].max()
     # Counters continue over the segments of a rank, but begin anew where it resumed from another's checkpoint.
     segments = {segment.number: segment for segment in run.segments}
-    anew = pd.Series([not segments[number].went_on(rank) for rank, number in ends.index], ends.index, dtype=int)
+    anew = pd.Series([not segments[number].resumed_update(rank) for rank, number in ends.index], ends.index, dtype=int)
     counted = ends.groupby(["rank", anew.groupby("rank").cumsum().rename("counter")]).max()
     table = counted.groupby("rank").sum().set_axis(list(FATES), axis=1).reset_index()
     table.insert(0, "run", name)

@@ -15,7 +15,7 @@ import pandas as pd
 
 from gala_analysis.runs import Run
 from gala_mpi.runs.reader import RunError
-from gala_mpi.runs.segments import Segment
+from gala_mpi.runs.summary import Segment
 
 # An exit is logged after waiting for other ranks. Unrecorded updates count as at most this much slower than the mean.
 SLOWEST_TAIL = 2.0

@@ -15,11 +15,9 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_analysis.command_line import output
-from gala_analysis.csv_cells import as_text
-from gala_analysis.progress import warn
-from gala_analysis.runs import Run
-from gala_analysis.tables import JoinedTable, tables_of
+from gala_analysis.command_line import as_text, output
+from gala_analysis.runs import Run, warn
+from gala_analysis.tables import JoinedTable, read_tables
 
 WRITER = np.dtype([("rank", "<i4"), ("segment", "<i4")])
 
@@ -27,7 +25,7 @@ WRITER = np.dtype([("rank", "<i4"), ("segment", "<i4")])
 def to_csv(run: Run, folder: Path) -> list[Path]:
     """Write a CSV file for each table. The vectors of `sketches`, of a thousand numbers each, are left out."""
     paths = []
-    for table in tables_of(run):
+    for table in read_tables(run):
         columns = [column for column in table.columns if column != "sketch"]
         with _written(folder, f"{table.name}.csv") as (path, scratch), scratch.open("w", newline="") as file:
             as_text(pd.DataFrame(columns=columns)).to_csv(file, index=False)
@@ -49,7 +47,7 @@ def to_parquet(run: Run, folder: Path) -> list[Path]:
         return pyarrow.list_(number) if column.shape else number
 
     paths = []
-    for table in tables_of(run):
+    for table in read_tables(run):
         kinds = [kind(table.row[name]) if name in table.row.names else pyarrow.int64() for name in table.columns]
         schema = pyarrow.schema(zip(table.columns, kinds, strict=True))
         with (
@@ -72,7 +70,7 @@ def to_hdf5(run: Run, folder: Path) -> list[Path]:
         h5py.File(scratch, "w", libver=("v110", "v110"), locking=False) as file,
     ):
         file.attrs.update({"run_id": run.run_id, "env_id": run.env_id, "config": json.dumps(run.config)})
-        for table in tables_of(run):
+        for table in read_tables(run):
             ends = np.cumsum([part.rows for part in table.parts])
             kind = _of_all(table)
             rows, writers = (h5py.VirtualLayout((int(ends[-1]),), kind) for kind in (kind, WRITER))

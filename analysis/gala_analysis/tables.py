@@ -14,8 +14,7 @@ import h5py
 import numpy as np
 import pandas as pd
 
-from gala_analysis.progress import warn
-from gala_analysis.runs import WRITERS, Run
+from gala_analysis.runs import WRITERS, Run, warn
 from gala_mpi.runs.reader import TYPES, DamagedError, StoredTable, predates, read_metrics_file
 
 
@@ -71,7 +70,7 @@ class JoinedTable:
         return read_metrics_file(part.path, lambda file: file[self.name][rows])
 
 
-def tables_of(run: Run) -> Iterator[JoinedTable]:
+def read_tables(run: Run) -> Iterator[JoinedTable]:
     """Yield the tables that the run has. Files that cannot be read are warned of."""
     ranks = sorted({rank for segment in run.segments for rank in segment.files})
     files = [(rank, index) for rank in ranks for index, one in enumerate(run.segments) if rank in one.files]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from gala_analysis.command_line import Given
-from gala_analysis.progress import warn
-from gala_mpi.runs.comparable import VARIATIONS, task_settings
+from gala_analysis.runs import warn
+from gala_mpi.runs.stored_settings import VARIATIONS, task_settings
 
 
-def tasks_of(runs: Sequence[Given]) -> list[str]:
+def name_tasks(runs: Sequence[Given]) -> list[str]:
     """Name the task of each run: its environment's id, and the settings in which runs of that id differ.
 
     An id is split only if each part has groups to compare, and several runs in one of them: an argument may be no more

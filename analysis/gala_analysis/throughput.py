@@ -83,7 +83,7 @@ def phases(run: Run, rows: pd.DataFrame, profile: pd.DataFrame | None) -> dict[s
     sums = profile[[*PARTS]].to_numpy(float)
     segment = next(one for one in run.segments if one.number == rows["segment"].iat[0])
     # Sums continue from a rank's own checkpoint, and otherwise start at 0.
-    continued = segment.went_on(int(rows["rank"].iat[0])) is not None
+    continued = segment.resumed_update(int(rows["rank"].iat[0])) is not None
     if len(known) == 1 or (not continued and update[0] < known[0]):
         known = np.insert(known, 0, 0 if continued else update[0])
         sums = np.insert(sums, 0, 0, axis=0)

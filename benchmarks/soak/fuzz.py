@@ -43,19 +43,18 @@ from harness.host import machine
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.moments import NONE
-from gala_mpi.learning.algorithms.base import Context, algorithm_class
-from gala_mpi.learning.policies.model import Model
-from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.gossip.state import NONE
+from gala_mpi.learning.algorithm import Context, algorithm_class
+from gala_mpi.learning.policies.networks import Model, make_policy
 from gala_mpi.runs import lease
-from gala_mpi.runs.checkpoint import Checkpoint, CheckpointError, Facts, Tensors, decode, encode
+from gala_mpi.runs.checkpoint import Checkpoint, CheckpointError, CheckpointMetadata, Tensors, decode, encode
 from gala_mpi.runs.lease import LEASE_FILE, LeaseError, check_free
 from gala_mpi.runs.resume import Resumption
-from gala_mpi.runs.run_folder import as_toml, run_id_of, segments
+from gala_mpi.runs.run_folder import as_toml, read_run_id, segments
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, RecordConfig, TrainConfig
 from gala_mpi.settings.files import load_preset, read_config
-from gala_mpi.stopwatch import Stopwatch
-from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, expect
+from gala_mpi.timing import Stopwatch
+from gala_mpi.train.checkpointer import Checkpointer, Identity, expect
 
 MEMORY_BYTES = 8 * 2**30
 EXTREME = (
@@ -78,7 +77,7 @@ EXTREME = (
 # Of HDF5: inputs a process reads, and seconds that it may take for one of them, its own start included.
 BATCH, FILE_S = 50, 120
 # The valid checkpoint that inputs are derived from.
-FACTS = Facts(
+FACTS = CheckpointMetadata(
     run_id="f" * 32,
     segment=0,
     rank=1,
@@ -153,7 +152,7 @@ def try_checkpoint(chance: random.Random) -> str:
 
 
 def try_facts(chance: random.Random) -> str:
-    """Facts with faults, under a digest that fits."""
+    """CheckpointMetadata with faults, under a digest that fits."""
     text = altered_text(FACTS.to_json(), chance)
     forged = dataclasses.replace(FACTS)
     object.__setattr__(forged, "to_json", lambda: text)
@@ -161,7 +160,7 @@ def try_facts(chance: random.Random) -> str:
         facts, _ = decode(encode(TENSORS, forged))
     except ValueError:
         return "refused"
-    assert isinstance(facts, Facts) and facts.update >= 0
+    assert isinstance(facts, CheckpointMetadata) and facts.update >= 0
     return "read"
 
 
@@ -196,7 +195,7 @@ class Rank:
         self.algorithm.start(1, generator, torch.float32)
         self.collector = self.algorithm.collector
         self.exchange = SimpleNamespace(
-            counters=Counters(), in_neighbours=[], synchronous=False, go_on_from=self.take_heard
+            counters=Counters(), in_neighbours=[], synchronous=False, resume_from=self.take_heard
         )
         self.run_table = SimpleNamespace(resume_from=self.take_steps, total_steps=0)
         self.counts = np.zeros(4, np.int64)
@@ -299,7 +298,7 @@ def try_folder(chance: random.Random) -> str:
                 (folder / made).write_bytes(b"")
         assert all(number >= 0 for number in segments(folder))
         try:
-            run_id_of(folder)
+            read_run_id(folder)
             check_free(folder, 1)
         except (ConfigError, LeaseError):
             return "refused"

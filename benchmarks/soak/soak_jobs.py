@@ -34,7 +34,7 @@ from harness.host import machine
 from harness.launch import MPIS, SECOND_ENV
 from harness.slurm import ENDED, ONE_NODE, TWO_NODES, Slurm, SlurmSite, wait_for
 
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.errors import UsageError
 
 AT_ONCE = 2
@@ -99,7 +99,7 @@ class Soak:
         """See who has ended, and how, and who comes no further."""
         for job in self.alive():
             with contextlib.suppress(UsageError):
-                found = status_of(self._site.run(job.number))
+                found = read_status(self._site.run(job.number))
                 if (found.steps, found.segment) != (job.steps, job.segments):
                     job.steps, job.segments, job.moved_at_s = found.steps, found.segment or 0, time.monotonic()
             if self._slurm.fact(job.number, "Reason") == "launch_failed_requeued_held":
@@ -130,7 +130,7 @@ class Soak:
             wait_for(lambda: not self._site.ranks(job.number), f"the end of the ranks of job {job.number}")
         else:
             try:
-                found = status_of(self._site.run(job.number))
+                found = read_status(self._site.run(job.number))
             except UsageError as error:
                 self._problem(job, f"has ended with {job.code} ({state}), and left no run: {error}")
                 return

@@ -94,7 +94,7 @@ def examine(run: Path) -> dict[str, Any]:
             for seam in np.flatnonzero(np.diff(updates) != 1):
                 # A rank that was not in a segment before, or left no checkpoint there, went on from another's update.
                 between = [s for s in found.segments if numbers[seam] < s.number <= numbers[seam + 1]]
-                if all(segment.went_on(rank) is not None for segment in between):
+                if all(segment.resumed_update(rank) is not None for segment in between):
                     known = [(segment.number, segment.size, segment.resumed) for segment in found.segments]
                     places = " and ".join(f"{updates[i]} of segment {numbers[i]}" for i in (seam, seam + 1))
                     wrong.append(f"rank {rank}: rows are missing between updates {places}: {known}")

@@ -28,8 +28,8 @@ from harness.host import machine
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import Task, load_task
-from gala_mpi.settings.conditions import Condition
+from gala_mpi.plants.task import Task, load_task
+from gala_mpi.settings.env_kwargs import Condition
 
 Array = npt.NDArray[np.float64]
 OUTPUTS = ("T_tap", "T_tank")

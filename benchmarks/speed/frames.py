@@ -23,14 +23,14 @@ import gymnasium
 import numpy as np
 import torch
 
-from gala_mpi.envs.atari.emulators import make_emulators
-from gala_mpi.envs.environments import Simulators
+from gala_mpi.envs.kinds.atari import make_emulators
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.simulators import Simulators
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.sparse import SparseBody, relative_cost
 from gala_mpi.learning.pixels.tape import Tape
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 
 EMULATORS, TURNS, STEPS_A_TURN = 4, 8, 20
@@ -78,12 +78,12 @@ def emulator_us(config: EnvironmentConfig, simulators: Simulators, stacks: list[
 
 def network_ms(simulators: Simulators, shown: torch.Tensor) -> dict[str, float]:
     """Milliseconds for the passes over observations (STEPS + 1, SIMULATORS, 4, 84, 84)."""
-    policy = make_policy(PolicyConfig(), simulators.observations, simulators.actions, drawn_by(1))
+    policy = make_policy(PolicyConfig(), simulators.observations, simulators.actions, parameter_generator(1))
     normalise_frames(policy, simulators.observations, np.zeros((3, 84 * 84)))
     policy.inputs.observe(list(shown))
     # With biases of 0 the background would leave every unit inactive, which flatters the sparse path.
     data = FlatParameters(policy).data
-    data.add_(torch.randn(len(data), generator=drawn_by(2)), alpha=0.003)
+    data.add_(torch.randn(len(data), generator=parameter_generator(2)), alpha=0.003)
     tape = Tape(policy, STEPS, SIMULATORS)
 
     def passes(sparse: bool) -> None:

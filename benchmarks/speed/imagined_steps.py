@@ -30,10 +30,8 @@ from harness.host import machine
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelKernels
-from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
-from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
-from gala_mpi.learning.algorithms.model_based.world import CostCurves, Dynamics, RewardModel
+from gala_mpi.learning.model_based.losses import ROWS, ModelKernels, Objective, Starts
+from gala_mpi.learning.model_based.world import Actor, CostCurves, Dynamics, Network, RewardModel, perceptron
 
 # Sensors, actuators, and the width of the plant's network.
 SIZES = ((3, 1, 64), (12, 1, 64), (10, 8, 64), (24, 12, 64), (12, 1, 128))

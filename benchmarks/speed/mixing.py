@@ -34,8 +34,8 @@ from harness.host import machine
 from thin import Seen, Setting, running
 
 from gala_mpi.errors import ConfigError
+from gala_mpi.gossip.effective_neighbours import GAMMA, effective_neighbours
 from gala_mpi.gossip.topology import HIERARCHICAL, TOPOLOGIES, Topology, make_topology
-from gala_mpi.gossip.topology.mixing import GAMMA, effective_neighbours
 
 RANKS_PER_NODE = 16
 MESSAGE_BYTES = 4 * 866_439

@@ -25,9 +25,9 @@ from harness.host import machine
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.openfoam.case_copy import CaseCopy, copy_folder
-from gala_mpi.plants.openfoam.programs import CONTROL_DICT, Programs
+from gala_mpi.plants.openfoam.simulation import CONTROL_DICT, Programs
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import Task, load_task
+from gala_mpi.plants.task import Task, load_task
 
 START = "5"
 

@@ -32,11 +32,11 @@ from typing import Any
 import numpy as np
 
 from gala_mpi import _native
-from gala_mpi.gossip.membership import table as module
-from gala_mpi.gossip.membership.news import ROW_BYTES, ROW_WORDS, Standbys, call_bytes, round_s, standbys_among
-from gala_mpi.gossip.membership.shared_rows import FLAGS, HEARTBEAT, shared_bytes
-from gala_mpi.gossip.membership.table import MembershipTable, membership_bytes
-from gala_mpi.gossip.transport.mailbox import HEADER
+from gala_mpi.gossip import membership as module
+from gala_mpi.gossip.mailbox import HEADER
+from gala_mpi.gossip.membership import MembershipTable, membership_bytes
+from gala_mpi.gossip.membership_rows import FLAGS, HEARTBEAT, shared_bytes
+from gala_mpi.gossip.membership_rules import ROW_BYTES, ROW_WORDS, Standbys, fallback_bytes, round_s, standbys_among
 
 PER_NODE = 64
 TIMEOUT_S = 60.0
@@ -132,7 +132,7 @@ class Cluster:
     def __init__(self, size: int, per_node: int = PER_NODE) -> None:
         self.size, self.here = size, min(per_node, size)
         self.leaders = [rank - rank % per_node for rank in range(size)]
-        self.slots = list(np.zeros((size, call_bytes(size)), np.uint8))
+        self.slots = list(np.zeros((size, fallback_bytes(size)), np.uint8))
         standbys = standbys_among(self.here)
         self.parts = {
             leader: [np.zeros(shared_bytes(k, self.here, size, standbys), np.uint8) for k in range(self.here)]

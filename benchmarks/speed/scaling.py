@@ -39,13 +39,13 @@ from harness.host import cpu_name
 from simulation import FREE, Checkpoints, Cluster, Network, Outcome, Straggling, allreduce, gossip
 from thin import Seen, Setting, progress_thread_rest_s, running
 
-from gala_mpi.gossip.membership.news import ROW_BYTES, Standbys, round_s
+from gala_mpi.gossip.membership_rules import ROW_BYTES, Standbys, round_s
 from gala_mpi.gossip.topology import HIERARCHICAL, Topology, make_topology
-from gala_mpi.runs.turns import TOGETHER_BYTES_PER_S
+from gala_mpi.runs.checkpoint import TOGETHER_BYTES_PER_S
 
 # Progress threads look at a message when it waits, when it has arrived, and when it is answered.
 LOOKS = 3
-# SLEEP_S and IDLE_S of gala_mpi.gossip.transport.progress_thread, which is not imported, as that starts MPI.
+# SLEEP_S and IDLE_S of gala_mpi.gossip.delivery, which is not imported, as that starts MPI.
 PROGRESS_THREAD_REST_S, IDLE_REST_S = 0.002, 0.05
 CHECKPOINT_EVERY_S, PER_NODE = 300.0, 64
 COUNTED = ("update", "mixed", "sent", "mixing_updates", "stale_sum", "learner_s", "process_s", "time_s", "board_bytes")

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from gala_mpi.gossip.membership.news import Standbys, round_s
+from gala_mpi.gossip.membership_rules import Standbys, round_s
 from gala_mpi.gossip.topology import Topology
-from gala_mpi.runs.turns import next_turn_s
+from gala_mpi.runs.checkpoint import next_turn_s
 
 # Events: a rest is over, work is done, a message has arrived, news has arrived.
 RESTED, DONE, MESSAGE, NEWS = range(4)
@@ -165,7 +165,7 @@ class Board:
         self._round_s = round_s(size, degree, cluster.timeout_s)
         self._come: dict[int, list[np.ndarray]] = {leader: [] for leader in self.known}
 
-    def come_by(self, rank: int, now_s: float) -> tuple[int, np.ndarray] | None:
+    def poll_membership(self, rank: int, now_s: float) -> tuple[int, np.ndarray] | None:
         """Write a row; what a leader sends, if that is due, and to whom."""
         self.written[rank] = now_s
         if rank not in self.known:
@@ -273,7 +273,7 @@ class Gossip:
         self._done[rank] += 1
         for target in self._targets[rank][(self._done[rank] - 1) % len(self._targets[rank])]:
             self._post(rank, self._links[rank][target], now)
-        news = self._board.come_by(rank, now)
+        news = self._board.poll_membership(rank, now)
         if news is not None:
             self._at(now + self._cluster.news_s, NEWS, *news)
         if self._done[rank] % NOTED == 0:

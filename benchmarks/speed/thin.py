@@ -50,16 +50,15 @@ import numpy as np
 from harness.host import launcher, machine
 from simulation import FREE, Straggling
 
-from gala_mpi.gossip.membership.news import standbys_among
-from gala_mpi.runs.checkpoint import CheckpointFolder, Facts
-from gala_mpi.runs.turns import next_turn_s
+from gala_mpi.gossip.membership_rules import standbys_among
+from gala_mpi.runs.checkpoint import CheckpointFolder, CheckpointMetadata, next_turn_s
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.membership.table import MembershipTable
-    from gala_mpi.gossip.transport.mailbox import Delivery
+    from gala_mpi.gossip.mailbox import Delivery
+    from gala_mpi.gossip.membership import MembershipTable
 
 LOST = 3
-# Of a row of the board, see gala_mpi.train.coordination.run_table.
+# Of a row of the board, see gala_mpi.train.run_table.
 AGENT_STEPS = 2
 LOOK_EVERY_S = 0.2
 # By rank what it says.
@@ -98,13 +97,13 @@ def thin(setting: Setting, folder: Path) -> int:
     """One rank."""
     from mpi4py import MPI
 
+    from gala_mpi.gossip import delivery as progress_threads
+    from gala_mpi.gossip.delivery import ProgressThread
+    from gala_mpi.gossip.effective_neighbours import GAMMA
     from gala_mpi.gossip.gossip import Gossip
-    from gala_mpi.gossip.topology.mixing import GAMMA
-    from gala_mpi.gossip.transport import progress_thread as progress_threads
-    from gala_mpi.gossip.transport.mailbox import HEADER
-    from gala_mpi.gossip.transport.progress_thread import ProgressThread
+    from gala_mpi.gossip.mailbox import HEADER
     from gala_mpi.mpi.waiting import wait_until
-    from gala_mpi.train.coordination.run_table import RunTable
+    from gala_mpi.train.run_table import RunTable
 
     comm, parameters, timeout_s = MPI.COMM_WORLD, setting.parameters, setting.timeout_s
     progress_threads.SLEEP_S = progress_thread_rest_s(comm.size)
@@ -248,7 +247,7 @@ class Saving:
         if not self._every_s or time.time() < self._due_s:
             return
         begin = time.perf_counter()
-        facts = Facts(
+        facts = CheckpointMetadata(
             run_id="thin", segment=0, rank=self._rank, size=self._size, update=update, agent_steps=update,
             total_steps=update, episodes=0, time_s=0.0, best_return=0.0, recent=[], counters={}, seconds={},
             neighbours={}, config={},

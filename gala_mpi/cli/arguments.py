@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from gala_mpi.errors import ConfigError, UsageError, abridged
-from gala_mpi.settings.marks import POSITIONAL, REPEATED, STORED
-from gala_mpi.settings.schema import Setting, as_text, build, flag_name, list_settings
+from gala_mpi.settings.schema import POSITIONAL, REPEATED, STORED, Setting, as_text, build, flag_name, list_settings
 from gala_mpi.settings.spellings import ALIASES, parse_value, setting_name, similar_name
 
 Options = TypeVar("Options")

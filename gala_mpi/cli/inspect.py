@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gala_mpi import output
-from gala_mpi.errors import ConfigError, at_home, reaching
-from gala_mpi.exit_codes import EXIT_OK
-from gala_mpi.settings.marks import Positional
+from gala_mpi.errors import EXIT_OK, ConfigError, at_home, reaching
+from gala_mpi.settings.schema import Positional
 
 HELP = """Print a commented draft of a task file: gala-mpi inspect plant.fmu > task.toml
 

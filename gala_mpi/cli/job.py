@@ -1,6 +1,8 @@
 """A command on all ranks of a job: how MPI starts, what becomes of an exception, and how MPI ends.
 
 MPI's start and its end wait for all ranks, and hear no signal meanwhile. So both have a limit.
+
+What `train` and `eval` do if an MPI solver was launched beside them.
 """
 
 from __future__ import annotations
@@ -16,14 +18,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.errors import UsageError
-from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_ERROR
+from gala_mpi.errors import EXIT_CONFIG, EXIT_ERROR, ConfigError, UsageError
 from gala_mpi.mpi.collective import RankFailureError
-from gala_mpi.user_code import let_go, log_error
+from gala_mpi.user_code import log_error, restore_exit
 from gala_mpi.warning_log import keep_for_next_log
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
 
 # Ranks of a large job come one after another. Whoever dies before MPI has started is missed by nobody else.
 START_WITHIN_S = 600.0
@@ -65,7 +67,7 @@ def under_mpi(command: str, run: Callable[[MPI.Intracomm], int], at_end: Sequenc
             log_error(error.__cause__, comm.rank, comm.size)
         code = EXIT_ERROR
     except BaseException as error:
-        let_go()
+        restore_exit()
         log_error(error, comm.rank, comm.size)
         # The other ranks may wait for this one in a collective call: end them too.
         # But not at once: a launcher may drop what it has not forwarded yet.
@@ -96,7 +98,7 @@ def _end(code: int) -> None:
 
     from gala_mpi import _native
 
-    let_go()
+    restore_exit()
     # MPI's end holds the GIL: a thread without Python watches it.
     message = (
         f"gala-mpi: warning: MPI_Finalize has not returned within {END_WITHIN_S:g} s; this process ends without it"
@@ -115,15 +117,16 @@ def _look_ahead(command: str) -> None:
     """Warn of what would make MPI's start fail without a reason, or hang."""
     # Not at the top: help and version need none of it.
     from gala_mpi.mpi.room import SHARED_MEMORY, room
-    from gala_mpi.train.machine import libraries, storage
+    from gala_mpi.train import preflight as libraries
+    from gala_mpi.train import preflight as storage
 
     launched = libraries.launch(os.environ)
     here = libraries.ranks_here(launched, os.environ)
     small = storage.too_small_to_start(room(SHARED_MEMORY), here)
-    barred = "" if launched.launcher else storage.way_barred(os.getpid())
+    barred = "" if launched.launcher else storage.clear_stale_segments(os.getpid())
     for warning in filter(None, (small, barred)):
         if libraries.rank_here(launched, os.environ) == 0:
-            output.complain(f"gala-mpi {command}: warning: {warning}")
+            output.print_to_stderr(f"gala-mpi {command}: warning: {warning}")
             keep_for_next_log(warning)
 
 
@@ -134,7 +137,7 @@ def _start_limit(command: str) -> Iterator[None]:
     A thread without Python does that, since no signal is heard either. Raises UsageError.
     """
     from gala_mpi import _native
-    from gala_mpi.train.machine import libraries
+    from gala_mpi.train import preflight as libraries
 
     given = os.environ.get(START_VARIABLE, "") or str(START_WITHIN_S)
     try:
@@ -159,7 +162,7 @@ def _start_limit(command: str) -> Iterator[None]:
 
 def refuse(error: UsageError) -> int:
     """Print the error, and return its exit code."""
-    output.complain(f"gala-mpi: error: {error}")
+    output.print_to_stderr(f"gala-mpi: error: {error}")
     return error.exit_code
 
 
@@ -172,3 +175,45 @@ def is_first_process() -> bool:
     """Return whether this is the first process of the launcher, or the only one. MPI is not started."""
     ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
     return not ranks or ranks[0] == "0"
+
+
+def on_learners(
+    args: list[str],
+    world: MPI.Intracomm,
+    at_end: list[Callable[[int], None]],
+    run: Callable[[list[str], MPI.Intracomm], int],
+) -> int:
+    """Run a command on the ranks that belong to no MPI solver, and return its exit code. Collective.
+
+    Args:
+        args: The command's arguments.
+        world: All ranks of the job.
+        at_end: The list of what is called with the exit code. The closing of the solver is added to it.
+        run: The command. It takes its arguments and the communicator of the learning ranks.
+    """
+    # Its import starts MPI, which a dry run does without.
+    from gala_mpi.envs.solvers.launch import Launch
+
+    launch = Launch(world)
+    if launch.pool is None:
+        return run(args, world)
+    at_end.append(launch.end)
+    output.log_as(launch.comm.rank, launch.comm.size)
+    try:
+        return run(_for_solver(args), launch.comm)
+    except UsageError as error:
+        # World rank 0 may belong to the solver.
+        return refuse(error) if launch.comm.rank == 0 else error.exit_code
+
+
+def _for_solver(args: list[str]) -> list[str]:
+    """Name the solver as the environment. Raises ConfigError if `args` name another."""
+    from gala_mpi.cli.arguments import peek_flags
+    from gala_mpi.envs.solvers.protocol import SOLVER
+    from gala_mpi.settings import EnvironmentConfig
+
+    given = peek_flags(EnvironmentConfig, args)
+    if "env_command" in given or given.get("env", SOLVER) != SOLVER:
+        reason = "the MPI solver in this job is the environment; leave out either this option or the solver's ranks"
+        raise ConfigError.because("env_command" if "env_command" in given else "env", reason)
+    return ["--env", SOLVER, *args]

@@ -13,10 +13,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from gala_mpi import __version__, output
-from gala_mpi.cli.job import is_first_process, refuse_once, under_mpi
-from gala_mpi.cli.solvers import on_learners
-from gala_mpi.errors import UsageError
-from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.cli.job import is_first_process, on_learners, refuse_once, under_mpi
+from gala_mpi.errors import EXIT_OK, UsageError
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.train.signals import StopRequest, heard_by
 
@@ -116,7 +114,7 @@ def train(args: list[str]) -> int:
 def _start_training(name: str, args: list[str]) -> int:
     switches = [flag for arg in args if (flag := arg.replace("_", "-")) in ("--dry-run", "--no-dry-run")]
     if switches[-1:] == ["--dry-run"]:
-        from gala_mpi.cli import dry_run
+        from gala_mpi.cli import train as dry_run
 
         return _print_once(dry_run.report(args)) if is_first_process() else EXIT_OK
     stop = StopRequest()
@@ -205,7 +203,7 @@ COMMANDS = {
     "train": Command(
         summary="train a policy; the command may be left out",
         example="mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong",
-        module="gala_mpi.cli.train_options",
+        module="gala_mpi.cli.train",
         options="TrainOptions",
         start=_start_training,
     ),
@@ -219,7 +217,7 @@ COMMANDS = {
     "check": Command(
         summary="run a few steps of a simulator, and show its costs, ranges and errors",
         example="gala-mpi check --env Pendulum-v1",
-        module="gala_mpi.evaluation.check.command",
+        module="gala_mpi.evaluation.check_command",
         options="CheckOptions",
         start=_start_with_simulators,
     ),
@@ -254,7 +252,7 @@ COMMANDS = {
     "eval": Command(
         summary="measure a policy against baselines, plot an episode or record a video",
         example="gala-mpi eval runs/pong --baseline random --video pong.mp4",
-        module="gala_mpi.evaluation.eval.command",
+        module="gala_mpi.evaluation.eval_command",
         options="EvalOptions",
         start=_start_with_simulators,
     ),
@@ -275,14 +273,14 @@ COMMANDS = {
     "topology": Command(
         summary="describe and draw a communication graph",
         example="gala-mpi topology hierarchical --size 16 --ranks-per-node 4 --draw graph.png",
-        module="gala_mpi.diagnostics.topology.command",
+        module="gala_mpi.diagnostics.topology",
         options="TopologyOptions",
         start=_start_locally,
     ),
     "bench": Command(
         summary="measure what an exchange costs, beside memcpy and all-reduce",
         example="mpirun -n 2 gala-mpi bench",
-        module="gala_mpi.diagnostics.bench.command",
+        module="gala_mpi.diagnostics.bench",
         options="BenchOptions",
         start=_start_with_deadline,
     ),

@@ -1,26 +1,177 @@
-"""The command `gala-mpi train`: a launch whose settings are arguments, and whose result is an exit code."""
+"""The command `gala-mpi train`: a launch whose settings are arguments, and whose result is an exit code.
+
+The options of `gala-mpi train`, and its short and its full help.
+
+The arguments of `gala-mpi train --dry-run`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from gala_mpi.cli.arguments import read_flags
-from gala_mpi.cli.train_options import TrainOptions
+import mpi4py
+
+from gala_mpi import output
+from gala_mpi.cli.arguments import format_help, peek_flags, read_flags
 from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.auto.choice import read_or_open
-from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.settings.algorithms import ALGORITHMS, AUTO, foreign_settings, spec_for
+from gala_mpi.settings.environment import named_environment
+from gala_mpi.settings.files import default_preset, load_preset
+from gala_mpi.settings.resolve import with_file
+from gala_mpi.settings.schema import STORED, as_text, at_least, flag_name, flat_values, list_settings
+from gala_mpi.settings.sections import DERIVED_FROM
+from gala_mpi.train.auto import read_or_open
+from gala_mpi.train.callbacks import Callback
+from gala_mpi.train.configure import check, resolve
 from gala_mpi.train.launch import Launch
-from gala_mpi.train.settings.checks import check
-from gala_mpi.train.settings.resolve import resolve
 from gala_mpi.train.signals import StopRequest
-from gala_mpi.user_code import let_go
+from gala_mpi.user_code import restore_exit
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+
+HELP = """Train a policy, on one process or on all ranks of mpirun.
+
+  gala-mpi train --env CartPole-v1 --total-steps 100k
+  mpirun -n 8 gala-mpi train --env task.toml --out runs/plant
+  mpirun -n 8 gala-mpi train --env my_module:MyEnv --out runs/mine
+  mpirun -n 8 gala-mpi train --env-command ./solver --out runs/solver
+  mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong
+  mpirun -n 8 gala-mpi train --resume runs/pong --total-steps 20M
+  gala-mpi train --env Pendulum-v1 --dry-run --ranks 64"""
+COMMON = {
+    "environment": {
+        "--env": "A task file, a Gymnasium id, module:Class or module:function.",
+        "--env-kwargs": "An argument for it, as key=value. Repeatable.",
+        "--env-command": "The command of a solver in C, C++ or Fortran.",
+        "--wrapper": "A wrapper, as module:callable. Repeatable.",
+        "--base-controller": "Learn a correction to this module:function.",
+        "--max-episode-steps": "Truncate episodes after this number of steps.",
+        "--simulators": "Environment instances of each rank.",
+        "--total-simulators": "Environment instances of all ranks together.",
+        "--workers": "Processes that step a rank's simulators.",
+        "--max-env-restarts": "How often a rank may rebuild a failed simulator.",
+    },
+    "run": {
+        "--out": "Folder of the run; by default a new one in runs/.",
+        "--total-steps": "Steps of all ranks together, such as 500k or 10M.",
+        "--time-limit-s": "End after this number of seconds.",
+        "--stop-at-return": "End once the mean return reaches this.",
+        "--eval-every": "Steps between two evaluations.",
+        "--resume": "Continue this run, on any number of ranks.",
+        "--init-from": "Start a new run from this run's policy.",
+        "--seed": "Seed of the run.",
+        "--device": "Where the policy computes.",
+        "--dry-run": "Print each setting with its source; write nothing.",
+        "--ranks": "The number of ranks that a dry run assumes.",
+    },
+    "learning": {
+        "--preset": "A built-in preset, or your own TOML file of settings.",
+        "--algorithm": "sac and model-based suit small budgets; auto, the default for plants and solvers, chooses.",
+        "--learning-rate": "Base learning rate.",
+        "--gamma": "Discount factor.",
+        "--hidden": "Widths of the hidden layers.",
+        "--history": "Show the policy this number of past steps too.",
+        "--core": "A recurrent layer, for memory.",
+        "--exchange": "How ranks share what they learn.",
+    },
+}
+
+
+@dataclass(frozen=True)
+class DryRunOptions:
+    """Checking a job before it is submitted. These are options of the command only."""
+
+    dry_run: bool = False
+    """Print each setting with its value and source, and exit. It writes nothing, and does not start MPI."""
+    ranks: int | None = None
+    """The number of ranks that a dry run assumes; by default that of the launcher, or 1."""
+
+    def __post_init__(self) -> None:
+        at_least(self, 1, "ranks", below=2**20)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainOptions(TrainConfig):
+    """The sections of the command's options."""
+
+    checking: DryRunOptions = field(default_factory=DryRunOptions)
+
+
+def help_text(args: list[str]) -> str:
+    """Return what --help or --help-all prints, with the defaults that the other `args` imply. Raises UsageError."""
+    about, texts = defaults(with_file(peek_flags(TrainOptions, args)))
+    if "--help-all" in args:
+        return format_help(TrainOptions, "train", f"{HELP}\n\n{about}", defaults=texts)
+    count = sum(setting.mark != STORED for setting in list_settings(TrainOptions).values())
+    about += f"\nThese are the common options; --help-all lists all {count}."
+    return format_help(TrainOptions, "train", f"{HELP}\n\n{about}", defaults=texts, selection=COMMON)
+
+
+def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
+    """Return a sentence on whose defaults apply beside the `given` settings, and each default as text."""
+    algorithm = given.get("algorithm")
+    is_default_auto = algorithm is None and "preset" not in given and named_environment(given).chooses_algorithm
+    if algorithm == AUTO or is_default_auto:
+        about, texts = defaults({**given, "algorithm": "ppo"})
+        about += "\nIf auto chooses another algorithm, its preset applies; --dry-run shows that."
+        return about, texts | {"algorithm": AUTO, "total_steps": "from the time of a step"}
+    if "preset" in given:
+        return f"The defaults are those of the preset {given['preset']}.", _preset_defaults(given["preset"])
+    preset = default_preset(given)
+    general = default_preset({**given, "env": ""})
+    if given.keys() & {"env", "env_command"} or preset == general:
+        texts = _preset_defaults(preset) | _foreign_defaults(preset, given)
+        return f"The defaults are those of the preset {preset}.", texts
+    # No environment is named, and the default one is a game.
+    of_games = _preset_defaults(preset)
+    texts = {
+        name: text if text == of_games[name] else f"{text or 'None'}; Atari: {of_games[name] or 'None'}"
+        for name, text in _preset_defaults(general).items()
+    }
+    about = f"The defaults are those of the preset {general}, or of {preset} for Atari and MinAtar."
+    about += "\nFor those of SAC, add --algorithm sac."
+    return about, texts | {"env": of_games["env"]} | _foreign_defaults(general, given)
+
+
+def _foreign_defaults(preset: str, given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the defaults of the settings that the preset's algorithm lacks, from the first algorithm that has them."""
+    foreign = foreign_settings(given.get("algorithm") or load_preset(preset).learner.algorithm)
+    texts: dict[str, str] = {}
+    for algorithm in reversed(ALGORITHMS):
+        theirs = _preset_defaults(default_preset({"env": "", **given, "algorithm": algorithm}))
+        texts |= {name: theirs[name] for name in spec_for(algorithm).settings if name in foreign}
+    return texts
+
+
+def _preset_defaults(preset: str) -> dict[str, str]:
+    values = flat_values(load_preset(preset))
+    values |= {name: f"from {flag_name(total)}" for name, total in DERIVED_FROM.items() if values[total]}
+    values |= dict.fromkeys(values["from_spaces"], "from the spaces")
+    return {name: as_text(value) for name, value in values.items()}
+
+
+def report(args: list[str]) -> str:
+    """Return what a dry run prints. Raises UsageError for settings that the run would refuse."""
+    # A user's module may import MPI, and would get a __pycache__.
+    mpi4py.rc.initialize = False
+    sys.dont_write_bytecode = True
+    from gala_mpi.train.dry_run import describe_job
+    from gala_mpi.train.preflight import launch
+
+    given = read_flags(TrainOptions, "train", args)
+    size = DryRunOptions(given.pop("dry_run"), given.pop("ranks", None)).ranks or launch(os.environ).size
+    output.log_as(0, size)
+    return describe_job(given, size)
+
 
 __all__ = ["check", "flags", "parse", "run"]
 
@@ -58,6 +209,6 @@ def run(
     started = Launch(lambda: read_or_open(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:
-        let_go()
+        restore_exit()
         leave(code, speaks=started.speaks)
     return code

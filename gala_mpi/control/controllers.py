@@ -6,21 +6,33 @@ and closures. At the start of each episode its `reset()` is called if it has one
 
 State in compiled code cannot be copied. If a controller may have any, one more instance, the twin, gets the first
 observations of row 0 too. Unless the two answer alike, the controller is refused.
+
+Baselines: `random`, `zero`, a constant action, or a user's controller, with which a policy is compared.
+
+Digests of a base controller's files and gains, by which a later edit is noticed.
 """
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import functools
+import hashlib
+import inspect
+import itertools
 import math
+import sys
+import textwrap
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 from gymnasium import spaces
 
-from gala_mpi.control.isolation import Isolation
-from gala_mpi.envs.seeding import save_globals
+from gala_mpi.control.isolation import Isolation, is_users_module
+from gala_mpi.envs.instance import save_globals, seed_globals
 from gala_mpi.envs.spaces import KINDS, Actions, Array, Observations
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError
@@ -275,3 +287,223 @@ class Controllers(BatchController):
         if begins_episode:
             controller.begin_episode()
         return controller.act(decode_observation(self._observations, row), self._actions)
+
+
+RANDOM = "random"
+ZERO = "zero"
+ALLOWED_BASELINES = f"{RANDOM}, {ZERO}, a constant action such as 50 or 0.5,-1, or a controller as module:function"
+
+
+def parse_constant(name: str) -> list[float] | None:
+    """Read the numbers of a constant action, or None for `random` and a controller. Other names raise ConfigError."""
+    if name == RANDOM or ":" in name:
+        return None
+    try:
+        numbers = [0.0] if name == ZERO else [float(word) for word in name.strip("[]() ").replace(",", " ").split()]
+    except ValueError:
+        numbers = []
+    if not numbers or not all(map(math.isfinite, numbers)):
+        raise ConfigError("baseline", name, ALLOWED_BASELINES)
+    return numbers
+
+
+def make_baseline(name: str, observations: Observations, actions: Actions, count: int) -> BatchController:
+    """Make a baseline. Raises ConfigError if it does not fit the actions.
+
+    Args:
+        name: What --baseline is given.
+        observations: The environment's observations.
+        actions: The environment's actions.
+        count: The number of rows.
+    """
+    if name == RANDOM:
+        return _RandomActions(observations, actions)
+    if (numbers := parse_constant(name)) is not None:
+        return _ConstantAction(name, numbers, actions)
+    return Controllers("baseline", name, observations, actions, count=count)
+
+
+class _RandomActions(BatchController):
+    """Uniform over the allowed choices, or between the bounds; without bounds, over what a policy's -1 to 1 means."""
+
+    def __init__(self, observations: Observations, actions: Actions) -> None:
+        self._actions = Actions.of(actions.space, scaled=True)
+        self._is_masked = observations.inner is not None
+
+    def begin(self, seed: int, rows: range) -> None:
+        # A stream for each row: the episodes do not depend on how many run side by side.
+        self._generators = [np.random.default_rng([seed, row]) for row in rows]
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        choices = self._actions.choices
+        width = sum(choices) or self._actions.count
+        drawn = np.array([generator.uniform(-1, 1, width) for generator in self._generators])
+        if choices:
+            if self._is_masked:
+                drawn[observations[:, -width:] == 0] = -np.inf
+            drawn = np.stack([part.argmax(1) for part in np.split(drawn, np.cumsum(choices)[:-1], 1)], 1)
+        return self._actions.decode(drawn)
+
+
+class _ConstantAction(BatchController):
+    """Takes one action in every step. One number stands for all components."""
+
+    def __init__(self, name: str, numbers: list[float], actions: Actions) -> None:
+        if len(numbers) not in (1, actions.count):
+            several = f", or {actions.count} with commas between them" if actions.count > 1 else ""
+            raise ConfigError("baseline", name, f"one number{several}")
+        values = np.broadcast_to(numbers, actions.count)
+        try:
+            self._action = as_action(actions, values)
+        except ValueError as error:
+            raise ConfigError("baseline", name, str(error)) from None
+        # Bounds may have been rounded to float32.
+        for index in np.flatnonzero(~np.isclose(self._action.ravel(), values, rtol=np.finfo(np.float32).eps, atol=0)):
+            low, high = (bound.ravel()[index] for bound in action_bounds(actions))
+            bounds = f"for {actions.element(int(index))} {low:g} to {high:g}"
+            raise ConfigError("baseline", name, f"a constant within the bounds, {bounds}")
+
+    def act(self, observations: Array, where: Bools) -> Array:
+        return np.repeat(self._action[None], len(observations), 0)
+
+
+# They end cycles, and bound the work for an object that holds a whole model.
+DEEPEST_GAIN = 6
+MOST_PARTS = 10_000
+
+
+def digest_controller(name: str) -> dict[str, str]:
+    """Compute a digest for each part of the base controller `name`, such as "pid.py" or "the value of self.gain".
+
+    The parts are its module, the user's modules that this imports, and the values that a new instance holds after its
+    reset(), which a caller may have chosen. Comments, docstrings and layout do not count.
+
+    Raises:
+        ConfigError: The controller cannot be found or made.
+    """
+    code = find_controller(BASE_SETTING, name)
+    restore = save_globals()
+    try:
+        seed_globals(0)
+        controller = UserController(BASE_SETTING, name, code)
+        # The first episode reports an error of reset().
+        with contextlib.suppress(Exception):
+            controller.begin_episode()
+    finally:
+        restore()
+    named_module = sys.modules.get(name.partition(":")[0]) if controller.package else None
+    # The original leads to the source, and the instance has no state left from the caller's own use.
+    parts = itertools.chain(
+        _sources([named_module, code], controller.package, set()), _gains("self", controller.instance, DEEPEST_GAIN)
+    )
+    return {
+        part: hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+        for part, text in itertools.islice(parts, MOST_PARTS)
+    }
+
+
+def edited_parts(stored: Mapping[str, str], name: str) -> list[str]:
+    """Name the parts of the base controller `name` that differ from the `stored` digests.
+
+    A part that only one side has is no sign of an edit: code may lack its source, or move from a script into a module.
+    """
+    digests = digest_controller(name) if stored else {}
+    return [part for part, digest in digests.items() if stored.get(part, digest) != digest]
+
+
+def _sources(values: list[Any], package: str, visited: set[int]) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of the user's code that these modules, functions, classes or objects lead to."""
+    for value in values:
+        if value is None or id(value) in visited:
+            continue
+        visited.add(id(value))
+        if isinstance(value, ModuleType):
+            if value.__name__ != "__main__" and is_users_module(vars(value), package) and (tree := _parse(value)):
+                yield f"{value.__name__.replace('.', '/')}.py", ast.unparse(tree)
+                yield from _sources([sys.modules.get(name) for name in _imports(tree, value)], package, visited)
+        elif not isinstance(value, FunctionType | type):
+            # A partial or a bound method holds its function.
+            held = [getattr(value, name, None) for name in ("func", "__func__", "__self__")]
+            yield from _sources([type(value), *held], package, visited)
+        elif value.__module__ != "__main__":
+            yield from _sources([sys.modules.get(value.__module__)], package, visited)
+        elif tree := _parse(value):
+            # A script also holds what may change, such as the budget. Only what the controller names counts.
+            yield f"the code of {value.__qualname__}", ast.unparse(tree)
+            variables = _read_variables(tree, vars(sys.modules["__main__"]))
+            yield from (gain for item in variables.items() for gain in _gains(*item, DEEPEST_GAIN))
+            yield from _sources(list(variables.values()), package, visited)
+
+
+def _gains(label: str, value: Any, depth: int) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each number, array or string that `value` is or holds."""
+    if hasattr(type(value), "detach") and hasattr(type(value), "numpy"):
+        value = value.detach().cpu().float().numpy()
+    # Another machine may round a derived gain differently.
+    if isinstance(value, float):
+        yield f"the value of {label}", f"{value:.10g}"
+    elif isinstance(value, int | str):
+        yield f"the value of {label}", repr(value)
+    elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
+        with np.errstate(over="ignore"):
+            text = value.astype(np.float32).tobytes().hex()
+        yield f"the value of {label}", text
+    elif depth and not isinstance(value, ModuleType | type):
+        for name, held in _held_values(value).items():
+            yield from _gains(f"{label}.{name}", held, depth - 1)
+
+
+def _held_values(value: Any) -> Mapping[Any, Any]:
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if isinstance(value, functools.partial):
+        return {**_held_values(value.func), **dict(enumerate(value.args)), **value.keywords}
+    if isinstance(value, MethodType):
+        return _held_values(value.__self__)
+    if isinstance(value, FunctionType):
+        with contextlib.suppress(ValueError):
+            cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+            return _read_variables(_parse(value), {name: cell.cell_contents for name, cell in cells})
+    slots = [name for name in getattr(type(value), "__slots__", ()) if hasattr(value, name)]
+    attributes = {name: getattr(value, name) for name in slots} | dict(getattr(value, "__dict__", {}))
+    # A library's object may hide a clock or a handle. Only a network's tensors are known to be gains.
+    is_library = not is_users_module(getattr(sys.modules.get(type(value).__module__), "__dict__", {}), "")
+    if is_library and not hasattr(value, "state_dict"):
+        return {name: held for name, held in attributes.items() if not name.startswith("_")}
+    return attributes
+
+
+def _read_variables(tree: ast.AST | None, variables: Mapping[str, Any]) -> dict[str, Any]:
+    """Select the variables that the code names but does not assign. What it assigns is state, and needs no edit."""
+    nodes = list(ast.walk(tree)) if tree else []
+    assigned = {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
+    names = {node.id for node in nodes if isinstance(node, ast.Name)} - assigned
+    return {name: variables[name] for name in sorted(names) if name in variables}
+
+
+def _imports(tree: ast.AST, module: ModuleType) -> Iterator[str]:
+    """Yield the names of the modules that the source may import."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            parents = str(module.__package__).rsplit(".", node.level - 1)[:1] if node.level else []
+            source = ".".join(filter(None, [*parents, node.module]))
+            yield from (source, *(f"{source}.{alias.name}" for alias in node.names))
+
+
+def _parse(code: ModuleType | FunctionType | type) -> ast.AST | None:
+    """Parse its source, and drop the docstrings. Return None if it has no source. Bytecode would vary with Python."""
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(code)))
+    except (OSError, TypeError, SyntaxError):
+        return None
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Lambda) and code.__name__ == "<lambda>":
+            # Its lines hold a whole statement.
+            return node
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return tree

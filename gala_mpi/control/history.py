@@ -16,9 +16,8 @@ import numpy as np
 from gymnasium.spaces import Box
 
 from gala_mpi.control.arrays import Rows, between, cast, constant, flat, from_pairs, library, side_by_side, to_pairs
-from gala_mpi.envs.finite import LARGEST_OBSERVATION
-from gala_mpi.envs.masks import Masked
-from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
+from gala_mpi.envs.spaces import Actions, Array, Masked, Observations, has_bounds
+from gala_mpi.envs.vector import LARGEST_OBSERVATION
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.signals import Signal

@@ -1,24 +1,33 @@
 """Runs the stages and the disturbances between a plant and a network.
 
 Training wraps the simulators in a `PolicyView`, and evaluations wrap the controller in a `DeployedController`.
+
+What the start of a run says of its rate limit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from textwrap import shorten
 from typing import cast
 
 import numpy as np
 
 from gala_mpi.control.controllers import ALL_ROWS, BatchController
-from gala_mpi.control.disturbances import STREAM, Actuators, Disturbance, with_noise
-from gala_mpi.control.disturbed import GroupDisturbances, check_disturbable
-from gala_mpi.control.stages import Decision, Stages
-from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.layer import Layer
+from gala_mpi.control.disturbances import (
+    STREAM,
+    Actuators,
+    Disturbance,
+    GroupDisturbances,
+    check_disturbable,
+    with_noise,
+)
+from gala_mpi.control.stages import Decision, RateLimit, Stages
+from gala_mpi.envs.simulators import Layer, Simulators, Step
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.envs.steps import Bools
 from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings.environment import format_changes
 
 
 def policy_spaces(
@@ -229,3 +238,12 @@ class PolicyView(Layer):
         own = own or {"observations_in_view": inputs}
         stored = [stage for stage in self._stages.chain if stage.state_key]
         return own | {stage.state_key: self._runner.states[:, stage.columns] for stage in stored}
+
+
+def limit_lines(simulators: Simulators) -> list[str]:
+    """Describe the rate limit of these simulators, if they have one, for the start of a run."""
+    limit: RateLimit | None = getattr(simulators, "rate_limit", None)
+    if limit is None:
+        return []
+    most, initial = (shorten(format_changes(values.tolist()), 60) for values in (limit.most, limit.initial))
+    return [f"rate limit: actions change by at most {most} in a step, and begin at {initial}"]

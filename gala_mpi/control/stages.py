@@ -28,7 +28,7 @@ from gala_mpi.control.history import History
 from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.settings.action_changes import UNLIMITED
+from gala_mpi.settings.environment import UNLIMITED
 from gala_mpi.signals import Signal
 
 LIMIT_SETTING = "max_action_change"

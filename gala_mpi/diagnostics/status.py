@@ -14,12 +14,22 @@ from pathlib import Path
 from typing import Literal
 
 from gala_mpi import output
-from gala_mpi.errors import ConfigError, UsageError, at_home, reaching
-from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_DIVERGED, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
+from gala_mpi.errors import (
+    AT_TIME_LIMIT,
+    EXIT_DIVERGED,
+    EXIT_HELD,
+    EXIT_LOST,
+    EXIT_OK,
+    EXIT_STOPPED,
+    ConfigError,
+    UsageError,
+    at_home,
+    reaching,
+)
 from gala_mpi.runs.lease import End, HeldError, LeaseError, how_it_ended
 from gala_mpi.runs.outcome import Outcome
-from gala_mpi.runs.run_folder import RUN_FILE, run_id_of, saved_config, segments
-from gala_mpi.settings.marks import Positional
+from gala_mpi.runs.run_folder import RUN_FILE, read_run_id, saved_config, segments
+from gala_mpi.settings.schema import Positional
 from gala_mpi.units import steps_of_budget
 
 HELP = """Show whether runs are running, or how they ended: gala-mpi status runs/pong
@@ -64,7 +74,7 @@ def run(options: StatusOptions) -> int:
     """Print a line for each run, and return the greatest exit code. Raises UsageError if the only folder is no run."""
     statuses: list[Status | UsageError]
     if len(options.run) == 1:
-        statuses = [status_of(options.run[0])]
+        statuses = [read_status(options.run[0])]
     else:
         with ThreadPoolExecutor(AT_ONCE) as pool:
             statuses = list(pool.map(_status_or_error, options.run))
@@ -72,12 +82,12 @@ def run(options: StatusOptions) -> int:
     return max(status.exit_code if isinstance(status, UsageError) else status.code for status in statuses)
 
 
-def status_of(folder: Path) -> Status:
+def read_status(folder: Path) -> Status:
     """Find out how the run in a folder stands. It takes some seconds if that has noted no end. Raises UsageError."""
     with reaching(RUN, folder):
         if not (folder / RUN_FILE).exists() and any(folder.glob(f"*/{RUN_FILE}")):
             raise ConfigError.because(RUN, f"{folder} is a folder of runs; name them: {shlex.quote(str(folder))}/*/")
-        run_id_of(folder, RUN)
+        read_run_id(folder, RUN)
         last = max(segments(folder), default=0)
     config = saved_config(folder, RUN)
     total_steps = 0 if config is None else config.run.total_steps
@@ -102,7 +112,7 @@ def status_of(folder: Path) -> Status:
 def _status_or_error(folder: Path) -> Status | UsageError:
     """Return the error of a path that is no run, such as a picture among several runs."""
     try:
-        return status_of(folder)
+        return read_status(folder)
     except UsageError as error:
         return error
 

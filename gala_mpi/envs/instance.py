@@ -1,20 +1,35 @@
-"""The identity of a simulator: its index in the job, its seed and its working folder."""
+"""The identity of a simulator: its index in the job, its seed and its working folder.
+
+Where a plant is in a trial that runs while its simulator is made, so that a crash or a hang can be located.
+
+A worker writes `CURRENT`, which lies in memory that it shares with its rank. The rank only reads it, and quotes the
+place only once the worker has ended or is late.
+
+The global generators of `random`, NumPy and torch, which environments often use instead of their own.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import hashlib
 import math
+import random
 import re
+import sys
 import tempfile
+import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.settings.keywords import filled
-from gala_mpi.user_code import within_user_code
+import numpy as np
+
+from gala_mpi.settings.env_kwargs import filled
+from gala_mpi.user_code import note_progress, within_user_code
 
 FOLDER = "simulators"
 DEFAULT_DISCOUNT = 0.99
@@ -71,7 +86,7 @@ def folder_path(instance: Instance) -> Path:
 
 
 @dataclass(frozen=True)
-class Site:
+class SimulatorPlacement:
     """Where a rank's simulators stand in the job: index and seed of the first. Without `root` folders are temporary."""
 
     first: int = 0
@@ -143,3 +158,122 @@ def making(instance: Instance) -> Iterator[Making]:
         yield made
     finally:
         _current.reset(token)
+
+
+# Beyond the time limit of `check`, a call hangs if it takes this many times as long as any before.
+HANG_FACTOR = 10
+SHORTEST_HANG_S = 10.0
+PLACE_BYTES = 256
+
+
+def hang_limit_s(slowest_s: float) -> float:
+    """Return the time after which a call counts as hung, if none before has taken more than `slowest_s`."""
+    return max(HANG_FACTOR * slowest_s, SHORTEST_HANG_S)
+
+
+class TrialProgress(ctypes.Structure):
+    """The call of the plant that is under way, if any, and what the earlier ones have taken."""
+
+    _fields_ = (("slowest_s", ctypes.c_double), ("has_stepped", ctypes.c_bool), ("place", ctypes.c_char * PLACE_BYTES))
+
+    def hangs(self, waited_s: float) -> bool:
+        """Tell whether a call that has lasted `waited_s` hangs. The first start and step may take any time."""
+        return bool(self.place and self.has_stepped and waited_s > hang_limit_s(self.slowest_s))
+
+    def locate(self, reason: str) -> str:
+        """Add the place of the call to the description of a fault."""
+        return f"{reason}, {self.place.decode(errors='replace')}" if self.place else reason
+
+
+CURRENT = TrialProgress()
+
+
+@contextlib.contextmanager
+def trial_call(place: str, *, is_step: bool = False) -> Iterator[None]:
+    """Count the block as a call of a simulator, which has --simulator-timeout-s for itself."""
+    note_progress()
+    CURRENT.place = place.encode()[:PLACE_BYTES]
+    began_s = time.monotonic()
+    try:
+        yield
+    finally:
+        CURRENT.place = b""
+        CURRENT.slowest_s = max(CURRENT.slowest_s, time.monotonic() - began_s)
+        CURRENT.has_stepped |= is_step
+        note_progress()
+
+
+# Keeps these seeds apart from the run's other streams, which come from the same numbers.
+SPAWN_KEY = (0x5EED,)
+_started: dict[str, tuple[int, ...]] = {}
+
+
+def _seeders(stream: tuple[int, ...]) -> dict[str, Callable[[], object]]:
+    # All three are Mersenne Twisters: with one seed they could draw the same numbers.
+    first, second, third = map(int, np.random.SeedSequence(stream, spawn_key=SPAWN_KEY).generate_state(3))
+    seeders: dict[str, Callable[[], object]] = {
+        "random": lambda: random.seed(first),
+        "numpy": lambda: np.random.seed(second),  # noqa: NPY002
+    }
+    # A worker loads torch only if its environment does.
+    if (torch := sys.modules.get("torch")) is not None:
+        seeders["torch"] = lambda: torch.manual_seed(third)
+    return seeders
+
+
+def seed_globals(*stream: int) -> None:
+    """Seed the global generators of this process from the integers of `stream`."""
+    for seed in _seeders(stream).values():
+        seed()
+    _started.clear()
+
+
+def seed_at_start(*stream: int) -> None:
+    """Seed the global generators for imports and constructors. Nothing happens without a `stream`.
+
+    A repeated call seeds only libraries that were loaded since, so a seed that a user's module sets stays in force.
+    """
+    for name, seed in _seeders(stream).items() if stream else ():
+        if _started.get(name) != stream:
+            _started[name] = stream
+            seed()
+
+
+def save_globals() -> Callable[[], None]:
+    """Return a function that puts the global generators back into the state that they have now."""
+    python = random.getstate()
+    numpy = np.random.get_state()  # noqa: NPY002
+    torch = sys.modules.get("torch")
+    of_torch = torch.get_rng_state() if torch else None
+
+    def restore() -> None:
+        random.setstate(python)
+        np.random.set_state(numpy)  # noqa: NPY002
+        if torch:
+            torch.set_rng_state(of_torch)
+
+    return restore
+
+
+@contextmanager
+def keeping_globals() -> Iterator[None]:
+    """Let the generators and `seed_at_start` continue after the block as if nothing had drawn or seeded in it."""
+    restore = save_globals()
+    started = dict(_started)
+    try:
+        yield
+    finally:
+        restore()
+        _started.clear()
+        _started.update(started)
+
+
+def derive_seeds(stream: list[int]) -> tuple[int, int]:
+    """Derive independent seeds for a rank's first simulator and for its actions.
+
+    Args:
+        stream: The run's seed, followed by the rank and by whatever else sets this start apart.
+    """
+    simulators, actions = np.random.SeedSequence(stream).generate_state(2)
+    # Simulator seeds are int32 in ALE, and consecutive for the simulators of a rank.
+    return int(simulators) >> 2, int(actions)

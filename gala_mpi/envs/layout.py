@@ -3,24 +3,103 @@
 parts           names of the parts of an observation, in the order of a row
 flattened       the same of spaces that a wrapper flattens: their order can be checked, but not changed
 action_bounds   of each component, if actions are scaled by them
+
+Gymnasium spaces as plain JSON values and back. Unlike a pickle, reading them executes nothing.
 """
 
 from __future__ import annotations
 
+import math
 from itertools import zip_longest
+from typing import Any
 
+import numpy as np
 from gymnasium import spaces
 
-from gala_mpi.envs.environments import RankSimulators, Simulators
-from gala_mpi.envs.spaces import part_names
-from gala_mpi.envs.wrapper_chain import FIX_THE_ORDER
+from gala_mpi.envs.simulators import RankSimulators, Simulators
+from gala_mpi.envs.spaces import KINDS, Array, Space, part_names
+from gala_mpi.envs.wrappers import FIX_THE_ORDER
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
+
+# Of one space. A damaged shape must not exhaust the memory.
+MOST_VALUES = 2**27
+
+
+def describe_spaces(observations: Space, actions: Space) -> dict[str, Any] | None:
+    """Describe both spaces as plain JSON values, or return None if JSON cannot hold them, as when keys are objects."""
+    try:
+        return {"observations": _described(observations), "actions": _described(actions)}
+    except TypeError:
+        return None
+
+
+def spaces_from(description: Any) -> tuple[Space, Space]:
+    """Rebuild the observation space and the action space. Unlike a pickle, this executes nothing.
+
+    Raises ValueError if the description is damaged.
+    """
+    try:
+        return _space(description["observations"]), _space(description["actions"])
+    except (LookupError, TypeError, AttributeError, AssertionError, OverflowError, RecursionError) as error:
+        raise ValueError(f"its spaces are damaged ({error!r:.80})") from error
+
+
+def _described(space: Space) -> dict[str, Any]:
+    if isinstance(space, spaces.Dict) and all(type(key) in (str, int) for key in space):
+        return {"kind": "Dict", "parts": [[key, _described(part)] for key, part in space.items()]}
+    if isinstance(space, spaces.Tuple):
+        return {"kind": "Tuple", "parts": [_described(part) for part in space]}
+    about = {"shape": [int(length) for length in space.shape or ()], "dtype": str(space.dtype)}
+    if isinstance(space, spaces.Box):
+        return {"kind": "Box", **about, "low": _text(space.low), "high": _text(space.high)}
+    if isinstance(space, spaces.Discrete):
+        return {"kind": "Discrete", **about, "n": int(space.n), "start": int(space.start)}
+    if isinstance(space, spaces.MultiDiscrete):
+        return {"kind": "MultiDiscrete", **about, "nvec": _text(space.nvec), "start": _text(space.start)}
+    if isinstance(space, spaces.MultiBinary):
+        return {"kind": "MultiBinary", **about, "n": np.asarray(space.n).tolist()}
+    raise TypeError(space)
+
+
+def _text(values: Array) -> str:
+    """Write the numbers as text, because JSON has no infinity. If all are equal, one is enough."""
+    flat = values.ravel().astype(np.uint8) if values.dtype.kind == "b" else values.ravel()
+    return " ".join(map(str, (flat[:1] if (flat == flat[0]).all() else flat).tolist()))
+
+
+def _space(description: Any) -> Space:
+    kind = description["kind"]
+    if kind == "Dict":
+        return spaces.Dict([(key, _space(part)) for key, part in description["parts"]])
+    if kind == "Tuple":
+        return spaces.Tuple(map(_space, description["parts"]))
+    shape = tuple(map(int, description["shape"]))
+    dtype = np.dtype(description["dtype"])
+    if dtype.kind not in KINDS or math.prod(shape) > MOST_VALUES:
+        raise ValueError(f"a space of shape {shape} and type {dtype} is not supported")
+
+    def array(name: str) -> Array:
+        values = np.array([(float if dtype.kind == "f" else int)(word) for word in description[name].split()], dtype)
+        return np.full(shape, values[0]) if len(values) == 1 else values.reshape(shape)
+
+    if kind == "Box":
+        return spaces.Box(array("low"), array("high"), shape, dtype.type)
+    if kind == "Discrete":
+        # Older versions of Gymnasium have no other type, and no argument for it.
+        options: dict[str, Any] = {} if dtype == np.int64 else {"dtype": dtype}
+        return spaces.Discrete(description["n"], start=description["start"], **options)
+    if kind == "MultiDiscrete":
+        return spaces.MultiDiscrete(array("nvec"), dtype.type, start=array("start"))
+    if kind == "MultiBinary":
+        return spaces.MultiBinary(description["n"])
+    raise ValueError(f"{kind!r:.40} is not a kind of space")
+
 
 Layout = dict[str, list[str]]
 
 
-def layout_of(simulators: Simulators, config: EnvironmentConfig) -> Layout:
+def read_layout(simulators: Simulators, config: EnvironmentConfig) -> Layout:
     """Return the layout that these simulators have."""
     observation_space = simulators.observations.unmasked.space
     action_space = simulators.actions.space
@@ -65,7 +144,7 @@ def adopt(simulators: RankSimulators, config: EnvironmentConfig, layout: Layout,
     Raises:
         ConfigError: Their parts have other names, or an order that cannot be changed.
     """
-    own = layout_of(simulators, config)
+    own = read_layout(simulators, config)
     if odd := sorted(set(own["parts"]) ^ set(layout["parts"])):
         has, lacks = ("this environment", whose) if odd[0] in own["parts"] else (whose, "this environment")
         raise ConfigError.because("env", f"{has} has {odd[0]}, which {lacks} lacks; use the same observation space")

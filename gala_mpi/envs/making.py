@@ -1,12 +1,28 @@
-"""Making the simulators of a rank, of whatever kind: in groups, in worker processes if there are to be any."""
+"""Making the simulators of a rank, of whatever kind: in groups, in worker processes if there are to be any.
+
+Finds out whether two simulators disturb each other, as they do through a library's global variables.
+
+Two instances are made only for this. The first repeats a few steps, without and then with the second stepping in
+between. They share state if the second changes the result by far more than repeating does. So noise, unseeded starts
+and a reset that restores too little are not taken for shared state, although they may hide it.
+
+Operating conditions in training: which simulator has which, and that all fit one policy.
+
+A simulator keeps its condition for the whole job, since another mesh or model is costly to load. The job's simulators
+take the conditions of training in turn, by their indices. Those of an evaluation all have the first one, so an
+evaluation goes through the conditions by changing its settings.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
 import logging
 import math
 import shutil
+import time
+import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -14,25 +30,131 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.envs.background import Background
-from gala_mpi.envs.environments import RankSimulators, Step
-from gala_mpi.envs.instance import Site, folder_path
-from gala_mpi.envs.kinds.kind import Env, Group, Kind, make_wrapped
+import numpy as np
+
+from gala_mpi.envs.instance import SimulatorPlacement, folder_path, keeping_globals, seed_at_start
+from gala_mpi.envs.kinds.kind import Env, Group, Kind, find_wrapper, make_wrapped, training_conditions
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
-from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.kinds.wrapping import find_wrapper
-from gala_mpi.envs.restarts import Restarts
-from gala_mpi.envs.rows import RowVectorEnv, SharedStateError
-from gala_mpi.envs.seeding import seed_at_start
-from gala_mpi.envs.shared_state import disturb_each_other
-from gala_mpi.envs.spaces import SpaceError
-from gala_mpi.envs.supervisor import Supervisor
-from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.layout import check_same_spaces, spaces_of
+from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.simulators import RankSimulators, Simulators, Step
+from gala_mpi.envs.spaces import Array, SpaceError
+from gala_mpi.envs.supervisor import Background, Restarts, Supervisor
+from gala_mpi.envs.vector import RowVectorEnv, SharedStateError
 from gala_mpi.envs.workers.reaper import own_reaper, private_folder
 from gala_mpi.envs.workers.vector import WorkerVectorEnv
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.settings import EnvironmentConfig, TrainConfig
+from gala_mpi.settings.env_kwargs import Condition
+from gala_mpi.units import format_count
 from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, one_line, pack_provided, unpack_provided
+
+STEPS = 3
+# A plant with dead time may start at rest. The trial then lasts until it moves, within these limits.
+MOST_STEPS = 50
+LONGEST_WAIT_S = 1.0
+# A difference must show so often: an unseeded choice between two starts then passes for one in 1 of 2,000 trials.
+CONFIRMATIONS = 10
+ABOVE_NOISE = 10
+# Sums in another order make no other episode. A share of the values' size.
+ROUNDING = 1e-13
+# In half ranges from the middle: the plant should not fail by it.
+ACTION_SIZE = 0.25
+
+
+def disturb_each_other(make: Callable[[int], RowVectorEnv]) -> bool:
+    """Try whether one simulator changes another's episode. The global random generators stay as they were.
+
+    A simulator that fails gives no evidence, and its error is left to the simulators that are made for real.
+
+    Args:
+        make: Makes simulator 0 or 1, as a vector of its own. Both are closed afterwards.
+    """
+    try:
+        with keeping_globals(), _without_warnings(), contextlib.ExitStack() as opened:
+            first = opened.enter_context(contextlib.closing(RankSimulators(make(0), scale_actions=True)))
+            opening = _until_it_moves(first)
+            steps = len(opening) - 1
+            alone = [np.concatenate(opening), _replay(steps, first)]
+            second = opened.enter_context(contextlib.closing(RankSimulators(make(1), scale_actions=True)))
+            beside: list[Array] = []
+            for _ in range(CONFIRMATIONS):
+                beside.append(_replay(steps, first, second))
+                if not _stand_apart(alone, beside):
+                    return False
+            return True
+    except Exception as error:
+        if isinstance(error.__cause__, KeyboardInterrupt):
+            raise
+        return False
+
+
+@contextlib.contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Drop the warnings of the block, since the real simulators will give them again."""
+    before = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    finally:
+        logging.disable(before)
+
+
+def _until_it_moves(simulator: Simulators) -> list[Array]:
+    """Return the numbers of a reset and of at least STEPS steps, up to one step after the first that differs."""
+    calls = _opening(simulator, seed=0, sign=1)
+    numbers = list(itertools.islice(calls, STEPS + 1))
+    deadline_s = time.monotonic() + LONGEST_WAIT_S
+    while np.array_equal(numbers[1], numbers[-2]) and len(numbers) <= MOST_STEPS and time.monotonic() < deadline_s:
+        numbers.append(next(calls))
+    return numbers
+
+
+def _replay(steps: int, first: Simulators, second: Simulators | None = None) -> Array:
+    """Return all numbers of the `first` simulator's opening `steps`, before each of which the `second` moves."""
+    others = _opening(second, seed=1, sign=-1) if second else iter(())
+    numbers = []
+    for call, values in enumerate(itertools.islice(_opening(first, seed=0, sign=1), steps + 1)):
+        numbers.append(values)
+        if call < steps:
+            # Drawing from the global generators is no fault, so the first must not notice it.
+            with keeping_globals():
+                next(others, None)
+    return np.concatenate(numbers)
+
+
+def _opening(simulator: Simulators, seed: int, sign: int) -> Iterator[Array]:
+    """Yield the numbers (n,) of a reset and of each step. The `sign` chooses between two actions."""
+    # It then pauses at the end of its episode, and spares a reset.
+    simulator.pause(np.zeros(1, np.bool_))
+    observations = simulator.reset(seed)
+    yield observations.astype(np.float64).ravel()
+    while True:
+        step = simulator.step(_actions(simulator, observations, sign))
+        observations = step.observations
+        yield np.concatenate([observations.ravel(), step.rewards, step.over], dtype=np.float64)
+
+
+def _actions(simulator: Simulators, observations: Array, sign: int) -> Array:
+    """Return a policy's rows (agents, k): a little off the middle, or the first or the last choice that is allowed."""
+    choices = simulator.actions.choices
+    if not choices:
+        return np.full((simulator.count, simulator.actions.count), sign * ACTION_SIZE, np.float32)
+    width = sum(choices)
+    preferences = np.tile(sign * np.arange(width, dtype=np.float64), (simulator.count, 1))
+    if simulator.observations.inner is not None:
+        preferences[observations[:, -width:] == 0] = -np.inf
+    return np.stack([part.argmax(1) for part in np.split(preferences, np.cumsum(choices)[:-1], 1)], 1)
+
+
+def _stand_apart(alone: Sequence[Array], beside: Sequence[Array]) -> bool:
+    """Tell whether the two groups of replays differ far more from each other than within themselves."""
+    within = [np.abs(one - other).sum() for group in (alone, beside) for one, other in itertools.combinations(group, 2)]
+    between = [np.abs(one - other).sum() for one, other in itertools.product(alone, beside)]
+    return bool(min(between) > ABOVE_NOISE * max(within) + ROUNDING * np.abs(alone[0]).sum())
+
 
 RESTART_ADVICE = "to rebuild simulators that fail now and then, pass --max-env-restarts N"
 log = logging.getLogger(__name__)
@@ -41,7 +163,7 @@ log = logging.getLogger(__name__)
 def check_environment(config: EnvironmentConfig, *, dry: bool = False) -> None:
     """Import what the settings name. Raises ConfigError if that, or the environment, is not known."""
     _import_code(config)
-    kind = kind_of(config)
+    kind = find_kind(config)
     kind.check(dry=dry)
     if (ranks := config.ranks_per_simulator) > 1 and not kind.traits.calls_mpi:
         raise ConfigError("ranks_per_simulator", ranks, f"1 for {config.env}: it takes no MPI communicator")
@@ -74,7 +196,7 @@ def make_one(config: EnvironmentConfig, **given: Any) -> Env:
     """Make one simulator with its wrappers, after `check_environment`. It is `given` these options beside
     --env-kwargs.
     """
-    return make_wrapped(kind_of(config), **given)
+    return make_wrapped(find_kind(config), **given)
 
 
 def make_simulators(
@@ -84,7 +206,7 @@ def make_simulators(
     *,
     stream: tuple[int, ...] = (),
     rendered: bool = False,
-    site: Site | None = None,
+    site: SimulatorPlacement | None = None,
     apart: bool = False,
     isolated: bool | None = None,
     find_masks: bool = False,
@@ -111,8 +233,8 @@ def make_simulators(
         log.warning(
             "--workers %d, but this rank has %d of its node's cores: give each rank more", config.workers, threads
         )
-    site = site or Site()
-    kind = kind_of(config)
+    site = site or SimulatorPlacement()
+    kind = find_kind(config)
     build = partial(_build, threads=threads, make=make, stream=stream, rendered=rendered, site=site, apart=apart)
     with refused(config.env):
         simulators = _kept_apart(config, build, isolated)
@@ -126,9 +248,9 @@ def _kept_apart(
 ) -> RankSimulators:
     """Build the simulators as the settings say, or each in a worker if they are or must be `isolated`."""
     if not isolated:
-        info = kind_of(config).describe()
+        info = find_kind(config).describe()
         # Without workers, such a simulator steps through MPI or in a vector of its own.
-        can_try = info.may_share_state and (config.workers > 0 or not info.obstacle_to_workers)
+        can_try = info.may_share_state and (config.workers > 0 or not info.no_worker_reason)
         with contextlib.suppress(SharedStateError):
             return build(_with_enough_workers(config, info.most_per_process), tries=isolated is None and can_try)
     config = replace(config, workers=len(config.groups[0]))
@@ -166,7 +288,7 @@ def _build(
     make: MakeEnv,
     stream: tuple[int, ...],
     rendered: bool,
-    site: Site,
+    site: SimulatorPlacement,
     apart: bool,
     tries: bool,
     verifies: bool = False,
@@ -177,10 +299,10 @@ def _build(
     `verifies`, two in workers of their own are tried. Either raises SharedStateError.
     """
     background: Background[Step] | None = None
-    if apart and (config.workers or kind_of(config).traits.computes_elsewhere):
+    if apart and (config.workers or find_kind(config).traits.computes_elsewhere):
         config = _split(config)
         background = Background(config.simulator_groups)
-    kind = kind_of(config)
+    kind = find_kind(config)
     temporary = contextlib.ExitStack()
     site = replace(site, root=(site.root or temporary.enter_context(private_folder())).absolute())
     cleanup = contextlib.ExitStack()
@@ -221,7 +343,7 @@ def _build(
     return simulators
 
 
-def _try_two(make: Callable[[Group], RowVectorEnv], site: Site, numbers: range) -> None:
+def _try_two(make: Callable[[Group], RowVectorEnv], site: SimulatorPlacement, numbers: range) -> None:
     """Raise SharedStateError if the first two of these simulators disturb each other. Their new folders are removed."""
     if len(numbers) < 2:
         return
@@ -275,7 +397,7 @@ def _make_all(
         one.result()
 
 
-def _advice(kind: Kind, restarts: Restarts, site: Site) -> str:
+def _advice(kind: Kind, restarts: Restarts, site: SimulatorPlacement) -> str:
     """Return what the error of a step says about restarts."""
     if kind.traits.restart_advice is not None:
         return kind.traits.restart_advice
@@ -327,3 +449,48 @@ class _WorkerRecipe:
             vector = kind.make_vector(replace(self.group, numbers=numbers, restarts=restarts, one_by_one=True))
         assert isinstance(vector, SerialVectorEnv)
         return vector
+
+
+def in_condition(config: EnvironmentConfig, condition: Condition) -> EnvironmentConfig:
+    """Return the settings under which all simulators have this condition."""
+    return replace(config, condition=condition.texts, unseen_condition=())
+
+
+def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
+    """Make a simulator of each condition in turn. Raises ConfigError if one cannot be made, or has other spaces.
+
+    An unseen condition would otherwise fail only after training. Each stands in the place of the first simulator of
+    training, since ranks that share simulators seed their generators only at the resets of the first that they make.
+    """
+    config = run.environment
+    stream = run.run.seed, 0
+    kind = find_kind(config)
+    conditions = kind.conditions()
+    if len(conditions) == 1 or kind.traits.declares_conditions:
+        return
+    single = replace(config, simulators=1, simulator_groups=1, workers=min(config.workers, 1))
+    expected = None
+    for condition in conditions:
+        try:
+            own = in_condition(single, condition)
+            with keeping_globals(), contextlib.closing(make_simulators(own, 1, make, stream=stream)) as made:
+                expected = expected or spaces_of(made)
+                check_same_spaces(made, expected, conditions[0].name)
+        except ConfigError as error:
+            raise condition.refusal(str(error).removeprefix("--env: ")) from error
+
+
+def condition_lines(config: EnvironmentConfig, ranks: int) -> list[str]:
+    """Return what the start of a run says of its conditions. `ranks` is the number of learning ranks."""
+    kind = find_kind(config)
+    unseen = [one.name for one in kind.conditions() if one.unseen]
+    trained = training_conditions(kind)
+    if len(trained) == 1 and not unseen and not config.condition:
+        return []
+    indices = range(ranks * config.simulators)
+    shares = [
+        f"{one.name} ({format_count(len(indices[number :: len(trained)]), 'simulator')})"
+        for number, one in enumerate(trained)
+    ]
+    suffix = f"; only for eval: {', '.join(unseen)}" if unseen else ""
+    return [f"conditions: {', '.join(shares)}{suffix}"]

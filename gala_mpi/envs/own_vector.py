@@ -19,13 +19,10 @@ import numpy as np
 from gymnasium.vector import AutoresetMode, SyncVectorEnv, VectorEnv
 from gymnasium.vector.utils import iterate
 
-from gala_mpi.envs.info_values import InfoValues
-from gala_mpi.envs.masks import offers_mask
-from gala_mpi.envs.ownership import claim
-from gala_mpi.envs.rows import FLAGS, NUMBERS, RESET, STEP, MismatchError, RowVectorEnv, SimulatorCode, parts
-from gala_mpi.envs.signatures import adapt_resets
-from gala_mpi.envs.spaces import Array, Observations, SpaceError, fitted
-from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.envs.spaces import Array, Observations, SpaceError, fitted, offers_mask
+from gala_mpi.envs.steps import InfoValues
+from gala_mpi.envs.vector import FLAGS, NUMBERS, RESET, STEP, MismatchError, RowVectorEnv, SimulatorCode, parts
+from gala_mpi.envs.wrappers import WrapperInfo, adapt_resets, claim
 from gala_mpi.user_code import SimulatorError, summary
 
 MODES = (AutoresetMode.NEXT_STEP, AutoresetMode.SAME_STEP)
@@ -53,7 +50,7 @@ class OwnVectorEnv(RowVectorEnv):
         self.single_observation_space = env.single_observation_space
         self.single_action_space = env.single_action_space
         self.observations = Observations.of(self.single_observation_space)
-        self.chain = Chain.of(env)
+        self.chain = WrapperInfo.of(env)
         mode = env.metadata.get("autoreset_mode")
         if mode not in MODES:
             raise SimulatorError(f"{_name()} resets by {mode}; expected {MODES[0]} or {MODES[1]}")

@@ -1,13 +1,96 @@
-"""What stepping gives: the rows of each step, and the totals of whole episodes."""
+"""What stepping gives: the rows of each step, and the totals of whole episodes.
+
+The user's metrics: the last number that each episode gives for some keys of the environment's info.
+
+Raw transitions: what simulators showed, took and gave, in their own units.
+
+Episodes of several lives, of which the learner may see each as an episode of its own.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.settings.environment import info_keys
+
+# In an environment's metadata: keys of its info that are recorded without --log-info.
+DECLARED = "gala_mpi.metrics"
+
+
+def declared_keys(env: object) -> tuple[str, ...]:
+    """Return the metrics that an environment, such as a solver, declares."""
+    metadata = getattr(env, "metadata", None)
+    return tuple(metadata.get(DECLARED, ())) if isinstance(metadata, Mapping) else ()
+
+
+class InfoValues:
+    """The user's metrics: the last values of `is_success` and of `keys` in the infos of each row's current episode.
+
+    A dot in a key enters a dict.
+    """
+
+    def __init__(self, keys: Sequence[str] = ()) -> None:
+        self._keys = info_keys(keys)
+        self._rows: dict[int, dict[str, float]] = {}
+
+    def note(self, row: int, info: object) -> None:
+        """Take in the info of one environment."""
+        for key in self._keys:
+            holder, name = _holder(info, key)
+            if name in holder:
+                self._rows.setdefault(row, {})[key] = _number(holder[name])
+
+    def note_vector(self, info: object, rows: npt.NDArray[np.bool_]) -> None:
+        """Take in these `rows` of a vector's info: a column for each key, and under `_key` which rows have it."""
+        if isinstance(info, list | tuple | np.ndarray):
+            for row in np.flatnonzero(rows[: len(info)]).tolist():
+                self.note(row, info[row])
+            return
+        for key in self._keys:
+            holder, name = _holder(info, key)
+            if name in holder and np.shape(column := holder[name])[:1] == rows.shape:
+                for row in np.flatnonzero(rows & holder.get(f"_{name}", True)).tolist():
+                    self._rows.setdefault(row, {})[key] = _number(column[row])
+
+    def take(self, rows: range, *, keep: bool = False) -> dict[str, float]:
+        """Return an episode's finite values, as means over its agents' `rows`. Unless asked to `keep` them,
+        forget them.
+        """
+        if not self._rows:
+            return {}
+        by_key: dict[str, list[float]] = {}
+        for row in rows:
+            for key, value in (self._rows.get if keep else self._rows.pop)(row, {}).items():
+                if math.isfinite(value):
+                    by_key.setdefault(key, []).append(value)
+        return {key: math.fsum(value / len(values) for value in values) for key, values in by_key.items()}
+
+
+def _holder(info: object, key: str) -> tuple[Mapping[str, Any], str]:
+    """Return the mapping within `info` that would hold `key`, and the name there."""
+    if not isinstance(info, (dict, Mapping)):
+        return {}, key
+    if key in info or "." not in key:
+        return info, key
+    outer, _, inner = key.partition(".")
+    return _holder(info.get(outer), inner)
+
+
+def _number(value: object) -> float:
+    """Convert a value to a float, which is NaN if it is not one real number."""
+    try:
+        array = np.asarray(value)
+    except (TypeError, ValueError, RuntimeError):
+        return math.nan
+    return float(array.item()) if array.size == 1 and array.dtype.kind in "biuf" else math.nan
+
 
 Bools = npt.NDArray[np.bool_]
 
@@ -114,3 +197,128 @@ class Totals:
 
     def _simulator_rows(self, number: int) -> slice:
         return slice(number * self._agents, (number + 1) * self._agents)
+
+
+def transition_type(observations: Observations, actions: Actions) -> np.dtype[np.void]:
+    """Return the type of a raw transition: what a simulator showed, took and gave, in its own units.
+
+    A `trajectory` is that of one agent in one simulator, over all its episodes, and `step` counts in it.
+    """
+    unmasked = observations.unmasked
+    action_space = actions.space
+    fields: list[Any] = [
+        ("trajectory", "<i8"),
+        ("step", "<i8"),
+        ("observation", unmasked.dtype, (math.prod(unmasked.shape),)),
+        ("next_observation", unmasked.dtype, (math.prod(unmasked.shape),)),
+        ("action", action_space.dtype, (actions.count,)),
+        ("reward", "<f8"),
+        ("terminated", "?"),
+        ("truncated", "?"),
+    ]
+    return np.dtype(fields)
+
+
+class Transcriber:
+    """Makes the transitions of `count` agents, whose trajectories are numbered from `first` on.
+
+    Groups may step in threads of their own: each reads and writes only its own rows.
+    """
+
+    def __init__(self, row: np.dtype[np.void], count: int, first: int = 0) -> None:
+        self._open = np.zeros(count, row)
+        self.keep: Callable[[Array], object] = lambda rows: None
+        """Gets them as soon as they are made."""
+        self._open["trajectory"] = first + np.arange(count)
+        self.skipped = np.zeros(count, np.int64)
+        """Steps of each agent that gave no transition."""
+        self.observations: Array = self._open["observation"]
+        """What each agent sees now."""
+
+    # BEGIN OLD NAMES
+    @property
+    def shown(self) -> Array:
+        """Old."""
+        return self.observations
+
+    # END OLD NAMES
+    def begin(self, observations: Array) -> None:
+        """Take in the observations of a reset. A gap in the steps keeps the episodes apart."""
+        self.observations[:] = self._flat(observations)
+        self._open["step"] += 1
+
+    def note(self, rows: slice, actions: Array, rewards: Array, step: Step, finals: Any) -> Array:
+        """Return the valid transitions of a group's step, and pass them to `keep`.
+
+        Args:
+            rows: The group's rows.
+            actions: What they have taken, (n, ...).
+            rewards: The unclipped rewards (n,).
+            step: What they have given.
+            finals: By row, the last observation that a reset hides, or None.
+        """
+        transitions = self._open[rows].copy()
+        self._open["step"][rows] += 1
+        self.observations[rows] = transitions["next_observation"] = self._flat(step.observations)
+        transitions["action"] = actions.reshape(len(transitions), -1)
+        transitions["reward"] = rewards
+        transitions["terminated"] = step.terminated
+        transitions["truncated"] = step.truncated
+        for row in np.flatnonzero(step.terminated | step.truncated) if finals is not None else ():
+            if finals[row] is not None:
+                transitions["next_observation"][row] = self._flat(np.asarray(finals[row])[None])
+        if step.present is not None:
+            # One of several agents need not show anything once it has terminated.
+            transitions["next_observation"][step.terminated] = transitions["observation"][step.terminated]
+        self.skipped[rows] += ~step.valid
+        self.keep(valid := transitions[step.valid])
+        return valid
+
+    def _flat(self, observations: Array) -> Array:
+        """Flatten the rows, and drop their action masks."""
+        return observations.reshape(len(observations), -1)[:, : self.observations.shape[1]]
+
+
+# The action with which a game begins its next life.
+FIRE = 1
+
+
+class Lives:
+    """The lives of `count` rows, as their vector environment gives them in `info["lives"]`.
+
+    Groups may step in threads of their own: each reads and writes only its own rows.
+
+    Attributes:
+        episodic: Whether a lost life ends the learner's return. The episode continues, and its statistics with it.
+        fires: Whether FIRE is pressed after a lost life, as some games wait for that.
+        left: The lives that each row has (N,).
+        fire_next: The rows (N,) in whose next step FIRE replaces the policy's action.
+    """
+
+    def __init__(self, count: int, *, episodic: bool, fires: bool) -> None:
+        self.episodic = episodic
+        self.fires = fires
+        self.left = np.zeros(count, np.int64)
+        self.fire_next = np.zeros(count, np.bool_)
+
+    def begin(self, rows: slice, info: Mapping[str, Any]) -> None:
+        """Take in the info of a reset of these rows."""
+        self.fire_next[rows] = False
+        if self.episodic and "lives" in info:
+            self.left[rows] = info["lives"]
+
+    def with_fire(self, rows: slice, actions: Array) -> Array:
+        """Return the actions (n,) of these rows, with FIRE where it is due."""
+        due = self.fire_next[rows]
+        return np.where(due, FIRE, actions) if np.count_nonzero(due) else actions
+
+    def follow(self, rows: slice, step: Step, info: Mapping[str, Any]) -> None:
+        """Terminate the rows of a step that have lost a life, and mark those as not valid in which FIRE was pressed."""
+        lost = np.zeros_like(step.valid)
+        if "lives" in info:
+            lost = (info["lives"] < self.left[rows]) & step.valid & ~step.over
+            self.left[rows] = info["lives"]
+        step.terminated = step.terminated | lost
+        if self.fires:
+            step.valid = step.valid & ~self.fire_next[rows]
+            self.fire_next[rows] = lost

@@ -14,19 +14,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gala_mpi.control.disturbances import DISTURBANCES, Disturbance, Spread, rest_of, unsupported_reason
-from gala_mpi.envs.conditions import in_condition
-from gala_mpi.envs.environments import Simulators, Step
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.control.disturbances import DISTURBANCES, Disturbance, Spread, neutral_action, unsupported_reason
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.making import in_condition
+from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.evaluation.episodes import Round
-from gala_mpi.evaluation.eval.report import MOST_ACTUATORS
+from gala_mpi.evaluation.eval_report import MOST_ACTUATORS
 from gala_mpi.evaluation.evaluator import Case, CaseResult
-from gala_mpi.evaluation.protocol import Job
+from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.results import Evaluation, plant_failures, summarise
-from gala_mpi.runs.condition_tests import TRAINED, UNSEEN, ConditionTest
-from gala_mpi.runs.stress_tests import UNDISTURBED, Row, StressTest, listed
-from gala_mpi.units import count_of, duration
+from gala_mpi.runs.evaluations import TRAINED, UNDISTURBED, UNSEEN, ConditionTest, Row, StressTest, listed
+from gala_mpi.units import duration, format_count
 
 OWN_END = "the episodes end by themselves"
 # Each rank's results, by the labels of the cases.
@@ -85,8 +84,8 @@ class Assignment:
         most_passes = max(passes(self.cases_for(group)) for group in range(self.groups))
         ranks = self.group_size * min(self.groups, len(self.cases))
         return (
-            f"{count_of(len(self.cases), 'further evaluation case')}: about {steps:,} more steps and "
-            f"{duration(math.ceil(most_passes * plain_s))} on {count_of(ranks, 'rank')}"
+            f"{format_count(len(self.cases), 'further evaluation case')}: about {steps:,} more steps and "
+            f"{duration(math.ceil(most_passes * plain_s))} on {format_count(ranks, 'rank')}"
         )
 
 
@@ -146,7 +145,7 @@ class Tables:
         most_steps = self._job.options.max_episode_steps
         for condition in self._job.conditions:
             environment = in_condition(self._plain.environment, condition)
-            limit = kind_of(environment).describe().longest_episode
+            limit = find_kind(environment).describe().longest_episode
             row = Row(UNSEEN if condition.unseen else TRAINED, condition.name, steps=min(limit, most_steps or limit))
             if condition is self._job.conditions[0]:
                 yield _PlannedRow(row, self._plain)
@@ -166,12 +165,12 @@ class Tables:
         )
         if disturbance.length == 1:
             return case
-        kind = kind_of(case.environment)
+        kind = find_kind(case.environment)
         longest = max(_lengths(self._results))
         if longest < min(kind.describe().longest_episode or math.inf, case.max_steps or math.inf):
             raise ValueError(OWN_END)
         steps = disturbance.length * longest
-        return replace(case, environment=kind.with_episodes_of(steps), max_steps=steps)
+        return replace(case, environment=kind.with_episode_steps(steps), max_steps=steps)
 
     def _fill_row(self, row: Row, case: Case | None, by_rank: ByRank, *, has_steps: bool) -> Row:
         if case is None:
@@ -205,7 +204,7 @@ def _lengths(results: Sequence[Evaluation]) -> set[int]:
 
 def _gain_note(actions: Actions) -> str:
     """Name the continuous actuators whose gain does not scale from 0. The text is empty if there are none."""
-    centres = rest_of(actions).ravel().tolist()
+    centres = neutral_action(actions).ravel().tolist()
     named = [f"{centre:g} for {actions.signal(index).label}" for index, centre in enumerate(centres) if centre]
     if len(named) > MOST_ACTUATORS:
         named[MOST_ACTUATORS:] = [f"likewise for {len(named) - MOST_ACTUATORS:,} more"]

@@ -8,24 +8,129 @@ evidence that the run has decides:
 3. Otherwise the best checkpoint wins if its rank's episodes were clearly better then than they are now.
 
 This module reads only the headers of checkpoints, and imports no torch.
+
+Finds the newest and the best checkpoints of a run, which ranks may write and remove meanwhile.
+
+One that is gone, or damaged, is no error as long as its rank has another.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+
 from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.stored_policies import list_best, list_members
 from gala_mpi.formats import NewerFormatError
-from gala_mpi.runs.checkpoint import Facts
-from gala_mpi.runs.comparisons import Comparison, checkpoints_mark, read_comparisons
-from gala_mpi.runs.fall import FALL_FILE, Ending, read_ending
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.checkpoint import (
+    PARAMETERS,
+    Checkpoint,
+    CheckpointError,
+    CheckpointFolder,
+    CheckpointMetadata,
+    NewerCheckpointError,
+    ranks_with_checkpoints,
+    read,
+    read_checkpoint_metadata,
+)
+from gala_mpi.runs.evaluations import Comparison, checkpoints_mark, read_comparisons
+from gala_mpi.runs.json_files import FALL_FILE, Ending, read_ending
+from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.runs.trend import LEAST_EPISODES, Sample, Trend, trend
+
+# Above any policy: what is larger is no checkpoint.
+LARGEST_BYTES = 2**36
+# While a rank writes, all checkpoints that were listed may be gone.
+LISTINGS = 3
+log = logging.getLogger(__name__)
+
+
+def none_usable(run: Path) -> ConfigError:
+    """Make the error for a run whose checkpoints are all damaged."""
+    return ConfigError.because("RUN", f"{run} has no checkpoint that can be used; restore its checkpoints folder")
+
+
+def list_members(run: Path) -> list[CheckpointMetadata]:
+    """List the facts of the newest checkpoint of each rank that the last start had. Raises ConfigError if none has."""
+    # A rank has its folder before its first checkpoint is whole.
+    if not any(path for rank in ranks_with_checkpoints(run) for path in _newest_paths(run, rank)):
+        raise ConfigError.because("RUN", f"{run} has no checkpoint yet; wait for the first one")
+    facts = [one for rank in ranks_with_checkpoints(run) if (one := _newest_facts(run, rank)) is not None]
+    if not facts:
+        raise none_usable(run)
+    # A run that went on with fewer ranks has left the others' behind.
+    size = max(facts, key=lambda one: one.segment).size
+    return [one for one in facts if one.rank < size]
+
+
+def list_best(run: Path, members: list[CheckpointMetadata]) -> list[tuple[Path, CheckpointMetadata]]:
+    """List the ranks' best checkpoints in the task of the newest `members`, the highest return first."""
+    # A run may have resumed in another environment, in which some rank is not the best yet.
+    scoring = max(members, key=lambda one: one.segment).task
+    candidates: list[tuple[Path, CheckpointMetadata]] = []
+    for rank in ranks_with_checkpoints(run):
+        for path in CheckpointFolder(run, rank).best_files():
+            try:
+                if (facts := read_checkpoint_metadata(path)).task == scoring:
+                    candidates.append((path, facts))
+            except NewerCheckpointError:
+                read_usable(run, path)
+            except CheckpointError as error:
+                log.warning("%s", error)
+    return sorted(candidates, key=lambda one: (one[1].best_return, one[0]), reverse=True)
+
+
+def read_newest(run: Path, rank: int) -> Checkpoint | None:
+    """Read the newest checkpoint of a rank that can be used."""
+    return next((one for path in _newest_paths(run, rank) if (one := read_usable(run, path)) is not None), None)
+
+
+def read_usable(run: Path, path: Path) -> Checkpoint | None:
+    """Read a checkpoint. Return None if it cannot be used, with a warning unless it is merely gone."""
+    try:
+        checkpoint = read(path, LARGEST_BYTES)
+        if checkpoint.facts.run_id != read_run_id(run, "RUN"):
+            raise CheckpointError(f"{path}: cannot be used: it belongs to another run")
+        if not all(np.isfinite(value).all() for key, value in checkpoint.tensors.items() if key.startswith(PARAMETERS)):
+            raise CheckpointError(f"{path}: cannot be used: its parameters are not finite")
+    except NewerCheckpointError as error:
+        raise ConfigError.because("RUN", str(error)) from error
+    except CheckpointError as error:
+        if path.exists():
+            log.warning("%s", error)
+        return None
+    return checkpoint
+
+
+def _newest_facts(run: Path, rank: int) -> CheckpointMetadata | None:
+    for path in _newest_paths(run, rank):
+        try:
+            return read_checkpoint_metadata(path)
+        except NewerCheckpointError:
+            # Raises, unless the digest shows that the file is merely damaged.
+            read_usable(run, path)
+        except CheckpointError:
+            continue
+    return None
+
+
+def _newest_paths(run: Path, rank: int) -> Iterator[Path]:
+    """Yield a rank's checkpoints, the newest first, and look again if some have come meanwhile."""
+    listed: set[Path] = set()
+    for _ in range(LISTINGS):
+        try:
+            paths = [path for path in CheckpointFolder(run, rank).newest_first() if path not in listed]
+        except (CheckpointError, OSError) as error:
+            raise ConfigError("RUN", str(run), f"a run whose checkpoints can be read ({error})") from error
+        yield from paths
+        listed.update(paths)
+
 
 MEAN = "mean"
 BEST_ONE = "best"
@@ -82,7 +187,7 @@ def current_comparisons(run: Path) -> list[Comparison]:
     """List what `eval` has stored of greedy policies in the run's own environment, since the run last trained."""
     mark = checkpoints_mark(run)
     try:
-        stored = read_comparisons(run, run_id_of(run, "RUN"))
+        stored = read_comparisons(run, read_run_id(run, "RUN"))
     except (OSError, ValueError):
         return []
     return [one for one in stored if one.greedy and not one.changes and one.checkpoints == mark]
@@ -103,7 +208,7 @@ def _choose_by_evaluation(run: Path, newest: Choice) -> Choice | None:
     return best if both[best] > both[newest] else newest
 
 
-def _current_ending(run: Path, first: Facts) -> Ending | None:
+def _current_ending(run: Path, first: CheckpointMetadata) -> Ending | None:
     """Read the run's ending, unless it has trained on since. Checkpoints stand in for a damaged file."""
     try:
         ending = read_ending(run, first.run_id)
@@ -114,7 +219,7 @@ def _current_ending(run: Path, first: Facts) -> Ending | None:
     return ending if ending and ending.update == first.update else None
 
 
-def _has_fallen_since(best: Facts, members: list[Facts]) -> bool:
+def _has_fallen_since(best: CheckpointMetadata, members: list[CheckpointMetadata]) -> bool:
     """Compare a rank with itself, since another may have other operating conditions."""
     before = _last_returns(best)
     now = next((_last_returns(one) for one in members if one.rank == best.rank), [])
@@ -123,7 +228,7 @@ def _has_fallen_since(best: Facts, members: list[Facts]) -> bool:
     return trend(Sample.from_returns(before), Sample.from_returns(now)) is Trend.FALLING
 
 
-def _last_returns(facts: Facts) -> list[float]:
+def _last_returns(facts: CheckpointMetadata) -> list[float]:
     """Take an equal share of the last ENOUGH_EPISODES from each simulator."""
     by_simulator: dict[float, list[float]] = defaultdict(list)
     for simulator, episode_return in facts.recent:

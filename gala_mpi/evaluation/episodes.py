@@ -3,6 +3,8 @@
 Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They run side by
 side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
 count no more than long ones. Ranks share rounds, and any number of ranks and simulators runs the same episodes.
+
+What an episode records beside its return: the use of its actuators, and its trajectory.
 """
 
 from __future__ import annotations
@@ -14,14 +16,152 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+from gymnasium.spaces import Box
 
 from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
-from gala_mpi.envs.environments import Episode, Simulators, Step
-from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.simulators import Episode, Simulators, Step
+from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, has_bounds
+from gala_mpi.envs.steps import Bools
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.evaluation.measurements import Actuation, ActuatorStatistics, Trajectory
 from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.signals import Signals
+
+# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
+NEAR_BOUND = 0.01
+# A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
+MOST_OBSERVATIONS = 1000
+
+
+@dataclass(frozen=True)
+class Actuator:
+    """The use of one action dimension, in its own unit.
+
+    Attributes:
+        name: Its name and unit, such as "valve [%]".
+        travel: The sum of its absolute changes from an episode's first action on; the mean over episodes and agents.
+        largest_change: The largest from one step to the next.
+        at_bound: The share of steps in which it is within 1 % of its range from a bound.
+    """
+
+    name: str
+    travel: float
+    largest_change: float
+    at_bound: float
+
+
+@dataclass(frozen=True)
+class Actuation:
+    """The totals (k,) of an episode's actuators, over the `steps` of all its agents. `travel` is that of one agent."""
+
+    names: tuple[str, ...]
+    travel: Array
+    largest_change: Array
+    steps_at_bound: Array
+    steps: int
+
+
+class ActuatorStatistics:
+    """Follows the continuous actions of `count` rows, of which each simulator has one for each of its `agents`."""
+
+    def __init__(self, actions: Actions, count: int, agents: int) -> None:
+        box = actions.space
+        assert isinstance(box, Box)
+        self._names = tuple(actions.signal(index).label for index in range(actions.count))
+        self._agents = agents
+        low, high = (bound.ravel().astype(np.float64).clip(-UNBOUNDED, UNBOUNDED) for bound in (box.low, box.high))
+        margin = np.where(has_bounds(box).ravel(), NEAR_BOUND * (high - low), 0)
+        self._near_low = low + margin
+        self._near_high = high - margin
+        self._last = np.zeros((count, actions.count))
+        self._has_last = np.zeros(count, np.bool_)
+        self._travel = np.zeros_like(self._last)
+        self._largest = np.zeros_like(self._last)
+        self._at_bound = np.zeros_like(self._last)
+        self._steps = np.zeros(count, np.int64)
+
+    def note(self, applied: Array, valid: Bools, over: Bools) -> None:
+        """Add the `applied` actions (N, ...) of the `valid` rows. Where an episode is `over`, no change follows."""
+        actions = applied.reshape(self._last.shape).astype(np.float64)
+        changes = np.where((valid & self._has_last)[:, None], np.abs(actions - self._last), 0)
+        self._travel += changes
+        np.maximum(self._largest, changes, out=self._largest)
+        self._at_bound += valid[:, None] & ((actions <= self._near_low) | (actions >= self._near_high))
+        self._steps += valid
+        self._last[valid] = actions[valid]
+        self._has_last = (self._has_last | valid) & ~over
+
+    def finish(self, simulator: int) -> Actuation:
+        """Return the totals of a simulator's episode, and begin those of its next one at 0."""
+        rows = slice(simulator * self._agents, (simulator + 1) * self._agents)
+        travel = self._travel[rows].sum(0) / max(np.count_nonzero(self._steps[rows]), 1)
+        steps = int(self._steps[rows].sum())
+        actuation = Actuation(self._names, travel, self._largest[rows].max(0), self._at_bound[rows].sum(0), steps)
+        for totals in (self._travel, self._largest, self._at_bound, self._steps, self._has_last):
+            totals[rows] = 0
+        return actuation
+
+
+def summarise_actuators(episodes: Sequence[Actuation]) -> list[Actuator]:
+    """Summarise each actuator over all these episodes."""
+    if not episodes:
+        return []
+    travel = np.mean([one.travel for one in episodes], 0)
+    largest = np.max([one.largest_change for one in episodes], 0)
+    at_bound = np.sum([one.steps_at_bound for one in episodes], 0) / max(sum(one.steps for one in episodes), 1)
+    columns = zip(episodes[0].names, travel.tolist(), largest.tolist(), at_bound.tolist(), strict=True)
+    return [Actuator(*column) for column in columns]
+
+
+@dataclass
+class Trajectory:
+    """The steps of the first simulator, in the environment's units. Images and action masks are left out.
+
+    Attributes:
+        observations: The names and units of the observations.
+        actions: The names and units of the actions.
+        agents: The simulator's number of agents.
+        columns: The places of the `observations` in a flat row.
+        left_out: The number of observations beyond MOST_OBSERVATIONS.
+        signals: What the environment declares.
+        steps: Each is (agents, observations + actions + 1), float64: the observation before the action, the action and
+            its reward. The row of an agent that did not act is NaN.
+    """
+
+    observations: list[str]
+    actions: list[str]
+    agents: int
+    columns: Array
+    left_out: int
+    signals: Signals
+    steps: list[Array] = field(default_factory=list)
+
+    @classmethod
+    def empty(cls, simulators: Simulators) -> Trajectory:
+        """Make one without steps, with the names of these simulators' observations and actions."""
+        space = simulators.observations.unmasked
+        numbers = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in space.parts]))
+        columns = numbers[:MOST_OBSERVATIONS]
+        return cls(
+            observations=[space.element(column) for column in columns],
+            actions=[simulators.actions.signal(index).label for index in range(simulators.actions.count)],
+            agents=simulators.agents,
+            columns=columns,
+            left_out=len(numbers) - len(columns),
+            signals=simulators.chain.signals,
+        )
+
+    def note(self, observations: Array, acting: Array, step: Step) -> None:
+        """Add the `step` that followed `observations` (N, ...), in which the rows `acting` (N,) took part."""
+        assert step.applied_actions is not None
+        observed, actions, rewards = (
+            values[: self.agents].reshape(self.agents, -1)
+            for values in (observations, step.applied_actions, step.rewards)
+        )
+        rows = np.concatenate([observed[:, self.columns], actions, rewards], 1, dtype=np.float64)
+        rows[~acting[: self.agents]] = np.nan
+        self.steps.append(rows)
+
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
@@ -29,7 +169,7 @@ AroundCall = Callable[[int], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True)
-class PlayedEpisode:
+class EvaluatedEpisode:
     """One episode of a controller.
 
     Attributes:
@@ -69,10 +209,10 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
     """Return the default limit of steps, which cuts no episode short of a limit of the run or of its environment."""
-    return max(LONGEST_EPISODE, kind_of(config).describe().longest_episode, int(simulators.chain.step_limit))
+    return max(LONGEST_EPISODE, find_kind(config).describe().longest_episode, int(simulators.chain.step_limit))
 
 
-def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
+def shortfalls(episodes: Sequence[EvaluatedEpisode]) -> Iterator[tuple[str, str]]:
     """Yield the subject and text of a warning on episodes that were cut, and on each info key that only some gave."""
     if cut := [episode.length for episode in episodes if episode.cut]:
         cause = f"{len(cut):,} of {len(episodes):,} episodes were cut after {cut[0]:,} steps"
@@ -84,13 +224,13 @@ def shortfalls(episodes: Sequence[PlayedEpisode]) -> Iterator[tuple[str, str]]:
 
 
 def cap_failures(
-    episodes: Sequence[PlayedEpisode], rivals: Sequence[PlayedEpisode], config: EnvironmentConfig
-) -> list[PlayedEpisode]:
+    episodes: Sequence[EvaluatedEpisode], rivals: Sequence[EvaluatedEpisode], config: EnvironmentConfig
+) -> list[EvaluatedEpisode]:
     """Lower the return of each episode in which the plant failed to the lowest of the `rivals` in which it did not.
 
     A plant charges a failure by the worst reward of the episode so far, which may be 0 if it fails at once.
     """
-    has_failed = kind_of(config).traits.has_failed
+    has_failed = find_kind(config).traits.has_failed
     lowest = min((one.episode_return for one in rivals if not has_failed(one.values)), default=math.inf)
     return [
         replace(one, episode_return=min(one.episode_return, lowest)) if has_failed(one.values) else one
@@ -150,10 +290,10 @@ class Round:
         self._trajectory = Trajectory.empty(simulators) if records else None
         actions = simulators.actions
         self._actuators = None if actions.choices else ActuatorStatistics(actions, simulators.count, self._agents)
-        self._episodes: dict[int, PlayedEpisode] = {}
+        self._episodes: dict[int, EvaluatedEpisode] = {}
 
     @property
-    def episodes(self) -> list[PlayedEpisode]:
+    def episodes(self) -> list[EvaluatedEpisode]:
         """The episodes that have ended, in the order of their numbers."""
         return [self._episodes[index] for index in sorted(self._episodes)]
 
@@ -242,7 +382,7 @@ class Round:
         if trajectory:
             # Earlier steps are those of episodes that a crash broke off.
             del trajectory.steps[: -episode.length]
-        self._episodes[index] = PlayedEpisode(
+        self._episodes[index] = EvaluatedEpisode(
             number=self.numbers[index],
             episode_return=episode.episode_return,
             length=episode.length,
@@ -264,7 +404,7 @@ def run_joined_episode(
     seed: int,
     max_steps: int,
     should_continue: Callable[[], bool],
-) -> tuple[PlayedEpisode, Array] | None:
+) -> tuple[EvaluatedEpisode, Array] | None:
     """Run the episode that a simulator of training has just begun. Raises what it and the controller raise.
 
     Args:

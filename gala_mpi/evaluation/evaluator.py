@@ -1,10 +1,19 @@
 """The one evaluation: controllers run the same episodes in each of some cases.
 
 `eval`, `evaluate` and --eval-every all use it. An operating condition or a disturbance is a case like the plain one.
+
+New simulators for each policy or baseline that is compared, so that none inherits what another has left.
+
+A `reset` often restores less than the whole state: a solver's time runs on, or a generator with a seed of its own.
+So each controller gets new instances with the same indices and seeds, and runs the same rounds on them in order.
+The old ones close first: a process never holds more instances than it was told to.
+
+A policy or a baseline behind the stages of its controller, as evaluations run it.
 """
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 from collections.abc import Callable, Sequence
@@ -16,22 +25,180 @@ import numpy as np
 
 from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
 from gala_mpi.control.disturbances import Disturbance
-from gala_mpi.envs.environments import Step
-from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.making import refused
+from gala_mpi.control.policy_view import DeployedController
+from gala_mpi.control.stages import Stages
+from gala_mpi.envs.instance import SimulatorPlacement, save_globals, seed_at_start
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.layout import adopt, check_same_spaces, read_layout, spaces_of
+from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators, refused
+from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.deployed import make_controller
-from gala_mpi.evaluation.episodes import PlayedEpisode, Round, longest_episode, rounds, seeds
-from gala_mpi.evaluation.fresh_simulators import FreshSimulators
+from gala_mpi.evaluation.episodes import EvaluatedEpisode, Round, longest_episode, rounds, seeds
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.settings.keywords import has_placeholder
+from gala_mpi.settings.env_kwargs import has_placeholder
 from gala_mpi.user_code import one_line
 
 if TYPE_CHECKING:
     from gala_mpi.learning.policies.networks import Policy
+
+
+class FreshSimulators:
+    """The simulators of an evaluation. The arguments are those of `make_simulators`, which raises ConfigError.
+
+    Args:
+        kept: The instances cannot be made again, as the caller's own environment cannot.
+        own_process: The model may allow only one instance in a process, so each gets a worker if that can be.
+
+    Attributes:
+        current: The simulators in use now.
+        has_failed: Set it after an error: `renew` then replaces even those that are `kept`.
+        no_worker: Why a model that was to have its own process is in this one; empty otherwise.
+    """
+
+    def __init__(
+        self,
+        config: EnvironmentConfig,
+        threads: int,
+        make: MakeEnv = make_one,
+        *,
+        stream: tuple[int, ...],
+        site: SimulatorPlacement,
+        rendered: bool = False,
+        kept: bool = False,
+        own_process: bool = False,
+        find_masks: bool = False,
+        isolated: bool | None = None,
+    ) -> None:
+        self._config = config
+        self._threads = threads
+        self._make_one = make
+        self._stream = stream
+        self._site = site
+        self._rendered = rendered
+        self._find_masks = find_masks
+        self._isolated = isolated
+        self._kind = find_kind(config)
+        self.kept = kept or self._kind.traits.resets_exactly or not self._kind.traits.can_be_remade
+        self._used = False
+        self.has_failed = False
+        seed_at_start(*stream)
+        check_environment(config)
+        # A module that seeds or draws does so only at its first import.
+        self._restore_generators = save_globals()
+        self.no_worker = ""
+        needs_worker = own_process and not config.workers and self._kind.describe().may_share_state
+        self.current = self._make_in_worker() if needs_worker else self._make()
+        shares_workers = 0 < config.workers < config.simulators and not self._isolated
+        if isolated is None and shares_workers and self._kind.describe().may_share_state and not self.kept:
+            # The trial for shared state has stepped in these workers, which later controllers will not find.
+            self._remake(config)
+
+    def _make(self) -> Simulators:
+        seed_at_start(*self._stream)
+        self._restore_generators()
+        simulators = make_simulators(
+            self._config,
+            self._threads,
+            self._make_one,
+            stream=self._stream,
+            rendered=self._rendered,
+            site=self._site,
+            isolated=self._isolated,
+            find_masks=self._find_masks,
+        )
+        self._isolated = simulators.isolated
+        return simulators
+
+    def _make_in_worker(self) -> Simulators:
+        config = self._config
+        if self.kept:
+            self.no_worker = "it cannot leave the process"
+        elif self._kind.describe().no_worker_reason:
+            self.no_worker = self._kind.describe().no_worker_reason
+        else:
+            self._config = replace(config, workers=1)
+            try:
+                return self._make()
+            except UsageError:
+                # A factory that cannot be pickled, or an id that a script has registered.
+                self.no_worker = "a new process cannot make it"
+                self._config = config
+        return self._make()
+
+    def renew(self, config: EnvironmentConfig) -> Simulators:
+        """Return simulators that no controller has used, unless they are `kept`. Raises ConfigError.
+
+        For a `config` of other settings they are replaced in any case. It must give the same spaces.
+        """
+        wanted = replace(config, workers=self._config.workers)
+        if self.has_failed or (self._used and not self.kept) or wanted != self._config:
+            self._remake(wanted)
+        self._used = True
+        return self.current
+
+    def _remake(self, config: EnvironmentConfig) -> None:
+        has_other_settings = config != self._config
+        self._config = config
+        old = self.current
+        layout = read_layout(old, self._config)
+        old.close()
+        # A model may free its port or licence only when it is collected.
+        gc.collect()
+        # The first ones have given the warnings on cores and spaces.
+        self._threads = max(self._threads, self._config.workers)
+        self.current = self._make()
+        own_restarts = self.current.restarts
+        self.current.succeed(old)
+        if config.max_env_restarts is None:
+            # One controller's crashes must neither use up the next one's restarts, nor change their seeds.
+            self.current.supervisor.restarts = own_restarts
+        adopt(self.current, self._config, layout, "its first instance")
+        if has_other_settings:
+            check_same_spaces(self.current, spaces_of(old), "the first condition")
+        self.has_failed = False
+
+    def close(self) -> None:
+        """Free the simulators, unless that is done."""
+        if self.current.groups:
+            self.current.close()
+
+
+def make_controller(
+    config: EnvironmentConfig,
+    source: Policy | BatchController,
+    simulators: Simulators,
+    *,
+    greedy: bool = True,
+    disturbance: Disturbance | None = None,
+    deviations: Array | None = None,
+) -> BatchController:
+    """Make a controller that takes the environment's observations, and gives actions in the environment's units.
+
+    Args:
+        config: The run's settings.
+        source: A policy, which gets all stages, or a baseline, which gets the same actuators: limit and rounding.
+        simulators: The simulators, whose spaces and numbers of rows and agents it is made for.
+        greedy: Whether a policy takes its likeliest actions.
+        disturbance: What comes between the controller and the plant.
+        deviations: With a disturbance, the standard deviation of each sensor, which scales its noise.
+
+    Raises:
+        ConfigError: The spaces do not allow a stage, or the base controller cannot be made.
+    """
+    stages = Stages(config, simulators.observations, simulators.actions)
+    is_network = not isinstance(source, BatchController)
+    if not isinstance(source, BatchController):
+        # It imports torch, which takes seconds and which `check` never needs.
+        from gala_mpi.evaluation.policy import NetworkController
+
+        source = NetworkController(source, stages.actions, agents=simulators.agents, greedy=greedy)
+    return DeployedController(
+        source, stages, simulators.count, is_network=is_network, disturbance=disturbance, deviations=deviations
+    )
+
 
 OPENING_STEPS = 3
 # Sums in another order, as of a parallel solver, do not make another episode.
@@ -76,13 +243,13 @@ class Case:
 class CaseResult:
     """What a rank has got in one case: the `episodes` and the first of the `errors`, by the controllers' numbers."""
 
-    episodes: dict[int, list[PlayedEpisode]] = field(default_factory=dict)
+    episodes: dict[int, list[EvaluatedEpisode]] = field(default_factory=dict)
     errors: dict[int, str] = field(default_factory=dict)
 
 
 def count_episodes(environment: EnvironmentConfig, wanted: int, *, acts_randomly: bool) -> int:
     """Return the number of episodes to run: fewer than are `wanted` if further ones are known to repeat them."""
-    starts = None if acts_randomly else kind_of(environment).describe().evaluation_starts
+    starts = None if acts_randomly else find_kind(environment).describe().evaluation_starts
     return min(wanted, starts or wanted)
 
 
@@ -231,7 +398,7 @@ class Evaluator:
         environment = case.environment
         # Full rounds come first, as they may alternate with short ones.
         ordered = sorted(rounds(case.episodes, environment.simulators), key=len, reverse=True)
-        arguments = (*environment.env_kwargs, *kind_of(environment).conditions()[0].changes)
+        arguments = (*environment.env_kwargs, *find_kind(environment).conditions()[0].changes)
         if self.simulators.current.chain.knows_instance or any(map(has_placeholder, arguments)):
             # Its index may change a simulator's episodes, and two that run at once cannot share one, as it may name a
             # port. So all controllers run a series on the same rank.
@@ -254,7 +421,7 @@ class Evaluator:
         """Prepare to continue after the error, or raise it."""
         if not case.survives_errors:
             raise error
-        if not kind_of(case.environment).traits.can_be_remade:
+        if not find_kind(case.environment).traits.can_be_remade:
             log.warning("%san episode fails, and the simulator cannot be made again", case.prefix)
             raise error
         log.warning("%s%s", case.prefix, one_line(error))
@@ -262,8 +429,8 @@ class Evaluator:
 
     def _run_series(
         self, source: Policy | BatchController, case: Case, own_rounds: Sequence[range], observers: Sequence[Observer]
-    ) -> list[PlayedEpisode]:
-        kind = kind_of(case.environment)
+    ) -> list[EvaluatedEpisode]:
+        kind = find_kind(case.environment)
         simulators = self.simulators.current
         controller = make_controller(
             case.environment,
@@ -285,14 +452,14 @@ class Evaluator:
             self._monitor.end_round(len(numbers))
         return [replace(one, failed=one.failed or kind.traits.has_failed(one.values)) for one in episodes]
 
-    def _repeat(self, controller: BatchController, case: Case, crashed: PlayedEpisode) -> PlayedEpisode:
+    def _repeat(self, controller: BatchController, case: Case, crashed: EvaluatedEpisode) -> EvaluatedEpisode:
         """Run the seed of a crashed episode again. A second crash is no accident, so it counts as a failure."""
         (again,) = self._run_round(controller, case, range(crashed.number, crashed.number + 1), ())
         return replace(again, crashes=crashed.crashes + again.crashes, failed=again.crashes > 0)
 
     def _run_round(
         self, controller: BatchController, case: Case, numbers: range, observers: Sequence[Observer]
-    ) -> list[PlayedEpisode]:
+    ) -> list[EvaluatedEpisode]:
         simulators = self.simulators.current
         round_ = Round(
             controller,
@@ -316,7 +483,7 @@ class Evaluator:
         """Derive the seeds of an episode's simulator, and of the noise in its block."""
         block, place = divmod(number, BLOCK_SIZE)
         first_seed, noise_seed = seeds(self._seed, block)
-        if kind_of(case.environment).describe().evaluation_starts:
+        if find_kind(case.environment).describe().evaluation_starts:
             # Such starts are taken in turn, so the seeds must be consecutive across blocks too.
             return seeds(self._seed, 0)[0] + number, noise_seed
         return first_seed + place, noise_seed

@@ -9,13 +9,13 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gala_mpi.envs.kinds.registry import canonical_name, kind_of
+from gala_mpi.envs.kinds.registry import canonical_name, find_kind
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings import EnvironmentConfig, Repeated, TrainConfig
-from gala_mpi.settings.action_changes import changes_in_words, same_changes
-from gala_mpi.settings.keywords import merged_keywords
-from gala_mpi.settings.marks import Positional
+from gala_mpi.settings.env_kwargs import merged_keywords
+from gala_mpi.settings.environment import format_changes, same_changes
+from gala_mpi.settings.schema import Positional
 from gala_mpi.user_code import provided
 
 RUN = "RUN"
@@ -90,7 +90,7 @@ def configuration(
         raise ConfigError.because(RUN, f"{options.run} uses your own code; {_permission_hint(unasked, keywords)}")
     config.environment.require_wrappers(_renamed(trained.wrapper, config.environment.wrapper))
     if environment:
-        if changes := kind_of(config.environment).stored_in(options.run).describe_changes(trained):
+        if changes := find_kind(config.environment).stored_in(options.run).describe_changes(trained):
             log.warning("%s", changes)
         config = replace(config, environment=_with_own_limit(config.environment))
     return config
@@ -99,15 +99,15 @@ def configuration(
 def _with_own_limit(environment: EnvironmentConfig) -> EnvironmentConfig:
     """Add the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
     trained = environment.max_action_change
-    declared = kind_of(replace(environment, max_action_change=(), initial_action=())).limit_settings()
+    declared = find_kind(replace(environment, max_action_change=(), initial_action=())).limit_settings()
     if declared and not trained:
         hint = "leave it out there, or train a policy under it"
         raise ConfigError.because("env", f"{environment.env} has a rate limit, but the run was trained without; {hint}")
     if declared and not same_changes(trained, changes := declared["max_action_change"]):
-        allowed = f"{environment.env} allows changes of {changes_in_words(changes)} in a period"
-        cause = f"{allowed}, but the run was trained with {changes_in_words(trained)}"
+        allowed = f"{environment.env} allows changes of {format_changes(changes)} in a period"
+        cause = f"{allowed}, but the run was trained with {format_changes(trained)}"
         raise ConfigError.because("env", f"{cause}; restore its [max_rates], or train a policy under the new ones")
-    return replace(environment, **kind_of(environment).limit_settings())
+    return replace(environment, **find_kind(environment).limit_settings())
 
 
 def _stands_for(given: str, stored: str) -> bool:

@@ -13,17 +13,33 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.control.baselines import parse_constant
+from gala_mpi.control.controllers import parse_constant
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.choice import BEST_ONE, MEAN, choose, current_comparisons
-from gala_mpi.evaluation.stored_policies import list_best, list_members, none_usable, read_newest, read_usable
-from gala_mpi.gossip.moments import NONE, Moments, merge
-from gala_mpi.runs.checkpoint import MOMENTS, PARAMETERS, Checkpoint, Facts, Tensors, ranks_with_checkpoints
-from gala_mpi.runs.comparable import evaluates
+from gala_mpi.evaluation.choice import (
+    BEST_ONE,
+    MEAN,
+    choose,
+    current_comparisons,
+    list_best,
+    list_members,
+    none_usable,
+    read_newest,
+    read_usable,
+)
+from gala_mpi.gossip.state import NONE, Moments, merge
+from gala_mpi.runs.checkpoint import (
+    MOMENTS,
+    PARAMETERS,
+    Checkpoint,
+    CheckpointMetadata,
+    Tensors,
+    ranks_with_checkpoints,
+)
+from gala_mpi.runs.evaluations import DEFEATS
 from gala_mpi.runs.outcome import is_final
-from gala_mpi.runs.stress_tests import DEFEATS
+from gala_mpi.runs.stored_settings import evaluates
 from gala_mpi.settings import TrainConfig
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 
 AUTO = "auto"
 MEMBERS = "members"
@@ -126,7 +142,7 @@ def _read_rank(run: Path, name: str) -> Learned:
     return _learned(f"rank {name}", checkpoint)
 
 
-def _read_mean(run: Path, members: list[Facts]) -> Learned:
+def _read_mean(run: Path, members: list[CheckpointMetadata]) -> Learned:
     """Average the ranks' newest parameters, in float64 until the end, and merge their statistics.
 
     Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
@@ -149,7 +165,7 @@ def _read_mean(run: Path, members: list[Facts]) -> Learned:
         parts.append(replace(one, tensors={}))
     count = len(parts)
     return Learned(
-        name=parts[0].name if len(members) == 1 else f"{MEAN} of {count_of(count, 'rank')}",
+        name=parts[0].name if len(members) == 1 else f"{MEAN} of {format_count(count, 'rank')}",
         update=max(one.update for one in parts),
         tensors={name: (total / count).astype(np.float32) for name, total in sums.items()},
         moments=merge(np.array([one.moments for one in parts]), np.full(count, 1 / count)),
@@ -157,7 +173,7 @@ def _read_mean(run: Path, members: list[Facts]) -> Learned:
     )
 
 
-def _read_best(run: Path, members: list[Facts]) -> Learned:
+def _read_best(run: Path, members: list[CheckpointMetadata]) -> Learned:
     """Read the policy that had the best mean return in training, over all ranks."""
     for path, _ in list_best(run, members):
         if (checkpoint := read_usable(run, path)) is not None:
@@ -171,7 +187,7 @@ def _learned(name: str, checkpoint: Checkpoint) -> Learned:
     return Learned.from_tensors(checkpoint.tensors, name, checkpoint.facts.update)
 
 
-def _read_each_newest(run: Path, members: Sequence[Facts]) -> Iterator[Checkpoint]:
+def _read_each_newest(run: Path, members: Sequence[CheckpointMetadata]) -> Iterator[Checkpoint]:
     """Read the newest checkpoint of each of these ranks. Raises ConfigError if there is none."""
     usable = 0
     for rank in (one.rank for one in members):

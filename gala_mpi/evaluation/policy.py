@@ -10,34 +10,33 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from gala_mpi.control.controller_digests import digest_controller, edited_parts
-from gala_mpi.control.controllers import BASE_SETTING, BLOCK_SIZE, BatchController
+from gala_mpi.control.controllers import BASE_SETTING, BLOCK_SIZE, BatchController, digest_controller, edited_parts
 from gala_mpi.control.policy_view import policy_spaces
-from gala_mpi.envs.environments import Simulators
-from gala_mpi.envs.instance import Site
-from gala_mpi.envs.layout import Layout, adopt
+from gala_mpi.envs.instance import SimulatorPlacement
+from gala_mpi.envs.layout import Layout, adopt, spaces_from
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.named_spaces import named
-from gala_mpi.envs.space_json import spaces_from
-from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError
+from gala_mpi.envs.simulators import Simulators
+from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, named
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.options import RunOptions
 from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.files import first_line
-from gala_mpi.learning.algorithms.base import algorithm_class
-from gala_mpi.learning.pixels.frames import normalise_frames, pixels_of
-from gala_mpi.learning.policies.model import AUXILIARY
-from gala_mpi.learning.policies.network_checks import flaw_of
-from gala_mpi.learning.policies.networks import Policy, drawn_by
-from gala_mpi.learning.policies.normalisation import reward_columns
-from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
-from gala_mpi.learning.policies.player import Player
-from gala_mpi.learning.policies.user_module import is_user_module
+from gala_mpi.learning.algorithm import algorithm_class
+from gala_mpi.learning.pixels.frames import count_pixels, normalise_frames
+from gala_mpi.learning.policies.networks import AUXILIARY, Player, Policy, parameter_generator
+from gala_mpi.learning.policies.normalisation import NormalisedInputs, reward_columns
+from gala_mpi.learning.policies.user_module import find_flaw, is_user_module
 from gala_mpi.runs.checkpoint import ranks_with_checkpoints
-from gala_mpi.runs.controller_file import CONTROLLER_FILE, read_digests
-from gala_mpi.runs.signals import read_signals, unreadable
-from gala_mpi.runs.spaces_file import SPACES_FILE, read_description, read_spaces
+from gala_mpi.runs.json_files import (
+    CONTROLLER_FILE,
+    SPACES_FILE,
+    read_description,
+    read_digests,
+    read_signals,
+    read_spaces,
+    unreadable,
+)
 from gala_mpi.settings import TrainConfig
 
 # Keeps the seeds of instances apart from those of training, which may come from the same number.
@@ -85,7 +84,7 @@ def check_unedited(run: Path, name: str) -> dict[str, str]:
     return digest_controller(name)
 
 
-def place_simulators(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -> Site:
+def place_simulators(run: Path | None, config: TrainConfig, seed: int, before: int = 0) -> SimulatorPlacement:
     """Give an evaluation's simulators their indices and seeds. Their folders are temporary.
 
     Args:
@@ -97,7 +96,7 @@ def place_simulators(run: Path | None, config: TrainConfig, seed: int, before: i
     ranks = max(ranks_with_checkpoints(run), default=0) + 1 if run else 0
     used = ranks * (config.environment.simulators + BLOCK_SIZE)
     first_seed = int(np.random.SeedSequence(seed, spawn_key=SPAWN_KEY).generate_state(1)[0]) >> 2
-    return Site(first=used + before, seed=first_seed + before, evaluation=True)
+    return SimulatorPlacement(first=used + before, seed=first_seed + before, evaluation=True)
 
 
 def stored_spaces(run: Path, config: TrainConfig) -> tuple[Observations, Actions]:
@@ -141,14 +140,14 @@ def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | Non
     if is_user_module(config.policy.network):
         torch.set_default_dtype(torch.float32)
         policy = _actor(config, simulators.observations, simulators.actions)
-        if flaw := flaw_of(policy.body, policy.inputs.shape):
+        if flaw := find_flaw(policy.body, policy.inputs.shape):
             warnings.append(f"--network: {config.policy.network}: {flaw}")
     return warnings
 
 
 def _actor(config: TrainConfig, observations: Observations, actions: Actions) -> Policy:
     spaces = policy_spaces(config.environment, observations, actions)
-    return algorithm_class(config.learner.algorithm).make_actor(config, *spaces, drawn_by(config.run.seed))
+    return algorithm_class(config.learner.algorithm).make_actor(config, *spaces, parameter_generator(config.run.seed))
 
 
 def make_again(config: TrainConfig, observations: Observations, actions: Actions, learned: Learned) -> Policy:
@@ -195,7 +194,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
 def _see_frames_as_trained(policy: Policy, config: TrainConfig, observations: Observations, learned: Learned) -> None:
     """Have the policy see frames as it did in training. Raises UsageError if this environment does not allow that."""
     learner = config.learner
-    pixels = pixels_of(config.environment, observations)
+    pixels = count_pixels(config.environment, observations)
     first = len(observations.numbers) * learner.normalise_observations
     first += reward_columns(learner.normalise_rewards, learner.centre_rewards)
     if learned.moments.shape[1] != first + pixels + algorithm_class(learner.algorithm).count_statistics(config, policy):

@@ -1,4 +1,9 @@
-"""What an evaluation found: estimates, comparisons and caveats, and the files that keep them for the run's report."""
+"""What an evaluation found: estimates, comparisons and caveats, and the files that keep them for the run's report.
+
+Estimates of a policy's return, each with its 95 % confidence interval.
+
+`scipy.stats` takes 0.7 s to import, so each function imports it when it is called.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +16,89 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.envs.kinds.registry import kind_of
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.episode_means import info_means
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.episodes import PlayedEpisode, cap_failures, shortfalls
-from gala_mpi.evaluation.estimates import Estimate, difference, estimate
-from gala_mpi.evaluation.eval_warnings import EVAL_WARNINGS_FILE, add_eval_warnings
+from gala_mpi.evaluation.episodes import Actuator, EvaluatedEpisode, cap_failures, shortfalls, summarise_actuators
 from gala_mpi.evaluation.evaluator import CaseResult
-from gala_mpi.evaluation.measurements import Actuator, summarise_actuators
+from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.options import RUN
-from gala_mpi.evaluation.protocol import Job
 from gala_mpi.files import first_line
-from gala_mpi.runs.comparable import ATARI_TASK
-from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, add_comparisons, outcome
-from gala_mpi.runs.run_folder import run_id_of, trained_config
-from gala_mpi.runs.stress_tests import StressTest, write_stress_test
+from gala_mpi.runs.evaluations import (
+    COMPARISONS_FILE,
+    Comparison,
+    StressTest,
+    add_comparisons,
+    outcome,
+    write_stress_test,
+)
+from gala_mpi.runs.json_files import EVAL_WARNINGS_FILE, add_eval_warnings
+from gala_mpi.runs.run_folder import read_run_id, trained_config
+from gala_mpi.runs.stored_settings import ATARI_TASK
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 from gala_mpi.user_code import is_nameless
+
+RESAMPLES = 2000
+PERCENTILES = (2.5, 97.5)
+
+Returns = npt.NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A value, and its confidence interval; that of a single episode is not known."""
+
+    value: float
+    low: float | None
+    high: float | None
+
+
+def interquartile_mean(returns: Returns, axis: int = -1) -> Returns:
+    """Average without the lowest and the highest quarter (Agarwal et al. 2021, arXiv:2108.13264)."""
+    from scipy import stats
+
+    means: Returns = stats.trim_mean(returns, 0.25, axis)
+    return means
+
+
+def estimate(returns: Sequence[float], seed: int, distinct: int | None = None) -> dict[str, Estimate]:
+    """Estimate the mean, median and interquartile mean of some returns, with percentile bootstrap intervals.
+
+    If only some of the episodes are `distinct`, each resample has that many: a repetition is no further evidence.
+    SciPy's own bootstrap cannot draw fewer than it is given.
+    """
+    values = np.asarray(returns, np.float64)
+    resamples = np.random.default_rng(seed).choice(values, (RESAMPLES, distinct or len(values)))
+    estimates = {}
+    for name, statistic in {"mean": np.mean, "median": np.median, "interquartile_mean": interquartile_mean}.items():
+        interval = np.percentile(statistic(resamples, -1), PERCENTILES).tolist() if len(values) > 1 else (None, None)
+        estimates[name] = Estimate(float(statistic(values, -1)), *interval)
+    return estimates
+
+
+def difference(returns: Sequence[float], others: Sequence[float], distinct: int | None = None) -> Estimate:
+    """Estimate the mean of `returns` minus `others`, which are of the same seeds, with the paired t interval.
+
+    It decides which of two is better, often from a few costly episodes. A bootstrap's would be too narrow then.
+    If only some of the pairs are `distinct`, the interval is that of a sample of their number.
+    """
+    from scipy import stats
+
+    gains = np.asarray(returns, np.float64) - np.asarray(others, np.float64)
+    mean = float(gains.mean())
+    if len(gains) < 2:
+        return Estimate(mean, None, None)
+    if (gains == gains[0]).all():
+        # Without the rounding errors of a mean, so that equal ends tell of it.
+        return Estimate(float(gains[0]), float(gains[0]), float(gains[0]))
+    freedom = (distinct or len(gains)) - 1
+    half_width = float(stats.t.ppf(0.975, freedom) * gains.std() / np.sqrt(freedom))
+    return Estimate(mean, mean - half_width, mean + half_width)
+
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +121,7 @@ class Evaluation:
 
     policy: str
     update: int | None
-    episodes: list[PlayedEpisode] = field(repr=False)
+    episodes: list[EvaluatedEpisode] = field(repr=False)
     estimates: dict[str, Estimate]
     baselines: dict[str, Evaluation] = field(default_factory=dict, repr=False)
     differences: dict[str, Estimate] = field(default_factory=dict)
@@ -110,7 +180,7 @@ class Evaluation:
         return {key: mean.episodes for key, mean in info_means([episode.values for episode in self.episodes]).items()}
 
 
-def count_distinct(*by_controller: Sequence[PlayedEpisode]) -> int:
+def count_distinct(*by_controller: Sequence[EvaluatedEpisode]) -> int:
     """Count the seeds, but only once those on which every controller had exactly the same episode.
 
     Only whole episodes can tell: a simulator may hide its start, or be random after it.
@@ -157,12 +227,12 @@ def _unequal_starts(one: Evaluation) -> Iterator[str]:
 def plant_failures(one: Evaluation) -> Iterator[str]:
     """Yield a warning if the plant has failed in some of the episodes."""
     if one.failures:
-        yield f"{one.policy}: the plant failed in {one.failures:,} of {count_of(len(one.episodes), 'episode')}"
+        yield f"{one.policy}: the plant failed in {one.failures:,} of {format_count(len(one.episodes), 'episode')}"
 
 
 def caveats(job: Job, one: Evaluation) -> Iterator[str]:
     """Yield a warning for each thing that makes the result say less than it seems to."""
-    kind = kind_of(job.config.environment)
+    kind = find_kind(job.config.environment)
     # A simulator may use its seed though its first observations do not show that.
     if not kind.traits.resets_exactly:
         yield from _unequal_starts(one)
@@ -222,7 +292,7 @@ def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool 
             if one.update is not None
             for name, baseline in one.baselines.items()
         ]
-        add_comparisons(options.run, run_id_of(options.run, RUN), comparisons)
+        add_comparisons(options.run, read_run_id(options.run, RUN), comparisons)
 
 
 def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:
@@ -231,7 +301,7 @@ def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -
         return
     with _storing(run / test.file, "this test"):
         changes = " ".join(_changes(job, trained_config(run, RUN).environment, plain))
-        write_stress_test(run, run_id_of(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
+        write_stress_test(run, read_run_id(run, RUN), replace(test, checkpoints=job.checkpoints, changes=changes))
 
 
 def store_warnings(job: Job, warnings: Sequence[str]) -> None:
@@ -263,7 +333,7 @@ def _unfair_starts(result: Evaluation, baseline: Evaluation) -> str:
 def _changes(job: Job, trained: EnvironmentConfig, results: Sequence[Evaluation]) -> Iterator[str]:
     """Yield the options by which the episodes differ from those of training. Arguments show only their keys."""
     used = job.config.environment
-    kind = kind_of(used)
+    kind = find_kind(used)
     # A task file's path has other spellings in other folders, so only its content counts.
     is_same_env = used.env == trained.env or (used.is_task_file and trained.is_task_file)
     run = job.options.run

@@ -11,18 +11,16 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from gala_mpi.control.baselines import RANDOM, make_baseline
-from gala_mpi.control.controllers import BatchController
+from gala_mpi.control.controllers import RANDOM, BatchController, make_baseline
 from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import laid_out, longest_episode
-from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, Monitor, Observer
-from gala_mpi.evaluation.fresh_simulators import FreshSimulators
+from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, FreshSimulators, Monitor, Observer
+from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.policy import as_trained, check_unedited, make_again, place_simulators
-from gala_mpi.evaluation.protocol import Job
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.runs.datasets.recording import record_evaluation
-from gala_mpi.runs.signals import compare_signals
+from gala_mpi.runs.datasets.replay import record_evaluation
+from gala_mpi.runs.json_files import compare_signals
 from gala_mpi.user_code import kind_and_text
 
 log = logging.getLogger(__name__)

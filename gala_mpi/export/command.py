@@ -17,18 +17,16 @@ from pathlib import Path
 
 from gala_mpi import output
 from gala_mpi.control.stages import Stages
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.errors import EXIT_OK, ConfigError, at_home
 from gala_mpi.evaluation.options import ANONYMOUS, RUN, RunOptions, configuration
 from gala_mpi.evaluation.parameters import AUTO, MEMBERS, find, refuse_unfit
-from gala_mpi.exit_codes import EXIT_OK
 from gala_mpi.export.destination import NAME, Export, ExportedFiles, check_destinations, write_exports
+from gala_mpi.runs.json_files import SIGNALS_FILE, read_description, read_signals
 from gala_mpi.runs.run_folder import trained_config
-from gala_mpi.runs.signals import SIGNALS_FILE, read_signals
-from gala_mpi.runs.spaces_file import read_description
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.settings.ranges import above_zero
+from gala_mpi.settings.schema import above_zero
 from gala_mpi.signals import Signals
 
 HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
@@ -167,7 +165,7 @@ def _read_signals(options: ExportOptions) -> Signals:
 
 def _uses_stored_spaces(options: ExportOptions, trained: EnvironmentConfig) -> bool:
     """Return whether to do without the environment: it may not start here, or the command line cannot name its code."""
-    is_out_of_reach = kind_of(trained).traits.is_costly or any(
+    is_out_of_reach = find_kind(trained).traits.is_costly or any(
         ANONYMOUS.search(name) for option, name in trained.code if option != "--base-controller"
     )
     return is_out_of_reach and not options.names_environment and read_description(options.run) is not None
@@ -180,7 +178,7 @@ def _spaces_from_files(
     from gala_mpi.evaluation.policy import stored_spaces
 
     # Signals of format 1 do not tell of rounding and ramps.
-    is_plant = signals.actions and kind_of(trained).traits.is_costly
+    is_plant = signals.actions and find_kind(trained).traits.is_costly
     if is_plant and json.loads((options.run / SIGNALS_FILE).read_bytes())["format"] == 1:
         cause = "this run of an earlier release has not stored which actions its plant rounds or ramps"
         raise ConfigError.because("env", f"{cause}; name its task file, as in --env {Path(trained.env).name}")
@@ -210,7 +208,7 @@ def _spaces_from_simulator(options: ExportOptions, config: TrainConfig) -> tuple
     classes = ", ".join(simulators.chain.wrappers)
     if given or classes:
         notes.append(_wrapper_note(f"{given} (whole chain: {classes})" if given and classes else given or classes))
-    if preprocessing := kind_of(config.environment).traits.preprocessing:
+    if preprocessing := find_kind(config.environment).traits.preprocessing:
         notes.append(f"the file lacks the preprocessing. {preprocessing}")
     observations, actions = with_stored_signals(options.run, observations, simulators.actions)
     # The environment's own signals also tell of rounding and ramps that an older run has not stored.

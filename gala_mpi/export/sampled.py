@@ -17,7 +17,7 @@ from gala_mpi.envs.spaces import UNBOUNDED, Actions
 from gala_mpi.errors import ConfigError
 from gala_mpi.export.c_source import filled, policy_source
 from gala_mpi.export.destination import Export
-from gala_mpi.settings.action_changes import UNLIMITED
+from gala_mpi.settings.environment import UNLIMITED
 from gala_mpi.signals import Signal, distinct
 
 MOST_NAMES = 12

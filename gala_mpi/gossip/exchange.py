@@ -11,13 +11,12 @@ import torch
 from mpi4py import MPI
 
 from gala_mpi import _native
+from gala_mpi.gossip.connections import share_parameters
 from gala_mpi.gossip.consensus import DivergedError
-from gala_mpi.gossip.given import share_parameters
 from gala_mpi.gossip.gossip import Gossip
-from gala_mpi.gossip.membership.neighbours import InNeighbour
-from gala_mpi.gossip.moments import NONE, Moments, merge
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.gossip.traffic import ExchangeCounters
+from gala_mpi.gossip.state import NONE, Moments, merge
+from gala_mpi.gossip.traffic import ExchangeCounters, InNeighbour
 from gala_mpi.mpi.waiting import Deadlines
 
 
@@ -69,7 +68,7 @@ class NoExchange:
         """Return whether this rank ends now, given whether it wants to. Each decides for itself."""
         return stop
 
-    def go_on_from(self, update: int, heard: Mapping[int, int]) -> None:
+    def resume_from(self, update: int, heard: Mapping[int, int]) -> None:
         """Count from `update` on."""
         self._update = update
 

@@ -37,7 +37,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.connections import Connections
+from gala_mpi.gossip.connections import Connections, check_arguments, share_parameters
 from gala_mpi.gossip.consensus import (
     DivergedError,
     distance_to_mean,
@@ -46,17 +46,13 @@ from gala_mpi.gossip.consensus import (
     merged_of_all,
     store_buffers,
 )
-from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.given import check_arguments, share_parameters
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Received
-from gala_mpi.gossip.membership.news import SHORTEST_ROUND_S
-from gala_mpi.gossip.membership.table import MembershipTable
-from gala_mpi.gossip.moments import NONE, Moments
-from gala_mpi.gossip.topology import TOPOLOGIES, Topology
-from gala_mpi.gossip.topology.shared_topology import broadcast_topology
-from gala_mpi.gossip.traffic import WIRES, ExchangeCounters
-from gala_mpi.gossip.transport.mailbox import About
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
+from gala_mpi.gossip.delivery import ProgressThread
+from gala_mpi.gossip.mailbox import About
+from gala_mpi.gossip.membership import MembershipTable
+from gala_mpi.gossip.membership_rules import SHORTEST_ROUND_S
+from gala_mpi.gossip.state import NONE, Flat, Moments
+from gala_mpi.gossip.topology import TOPOLOGIES, Topology, broadcast_topology
+from gala_mpi.gossip.traffic import WIRES, ExchangeCounters, InNeighbour, InNeighbours, Received
 from gala_mpi.mpi.collective import ClosedTogether, alike_on_all_ranks
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.output import event
@@ -207,7 +203,7 @@ class Gossip(ClosedTogether):
             self._update = self._update + 1
             self._agent_steps = agent_steps
             self._progress_thread.check()
-            self.come_by(REST_S)
+            self.poll_membership(REST_S)
             state = self._traffic.begin()
             self._follow()
             has_messages, wait = self._heard.look()
@@ -268,7 +264,7 @@ class Gossip(ClosedTogether):
     def attend(self) -> None:
         """Stay visible to the other ranks during a wait for something else."""
         self._while_waiting()
-        self.come_by()
+        self.poll_membership()
 
     def pause(self) -> npt.NDArray[np.float32]:
         """Mark this rank's message as its last for a while, and return the parameters in host memory."""
@@ -277,7 +273,7 @@ class Gossip(ClosedTogether):
         self._traffic.post(payload, self.outboxes.values(), {**self._about(), "last": True})
         return state
 
-    def come_by(self, rest_s: float = SHORTEST_ROUND_S) -> None:
+    def poll_membership(self, rest_s: float = SHORTEST_ROUND_S) -> None:
         """Poll the membership table, if nobody else does, and at most once in `rest_s`: a step may be short."""
         self._connections.poll(rest_s)
 
@@ -285,7 +281,7 @@ class Gossip(ClosedTogether):
         """Return whether this rank ends: each decides for itself."""
         return stop
 
-    def go_on_from(self, update: int, heard: Mapping[int, int]) -> None:
+    def resume_from(self, update: int, heard: Mapping[int, int]) -> None:
         """Count from `update` on, as a resumed run does; `heard` has the update of in-neighbours' last messages."""
         self._update = update
         for neighbour in self.in_neighbours:
@@ -311,7 +307,7 @@ class Gossip(ClosedTogether):
             raise ValueError(
                 f"no state of an exchange, as state_dict gives it: {type(error).__name__}: {error}"
             ) from error
-        self.go_on_from(update, heard)
+        self.resume_from(update, heard)
         self._traffic.counters = counters
 
     def average(self, *, buffers: bool = False, timeout_s: float = 600.0) -> bool:
@@ -365,13 +361,13 @@ class Gossip(ClosedTogether):
     def arrived(self) -> bool:
         """Return whether all that this rank has sent over the topology has arrived."""
         self._progress_thread.check()
-        self.come_by()
+        self.poll_membership()
         return not any(outbox.pending for outbox in self.outboxes.values())
 
     def free(self) -> None:
         """Free the windows, the communicator, and the progress thread if it is this object's own. Collective."""
         self._closed = True
-        self._heard.let_go()
+        self._heard.restore_exit()
         self._connections.free()
 
     def close(self, timeout_s: float = 600.0) -> None:

@@ -17,11 +17,17 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.consensus import DivergedError, distance_to_mean, mean_buffers, mean_of_all, store_buffers
-from gala_mpi.gossip.given import as_flat, layout_facts, share_parameters
+from gala_mpi.gossip.connections import as_flat, layout_facts, share_parameters
+from gala_mpi.gossip.consensus import (
+    BoundedCollectives,
+    DivergedError,
+    distance_to_mean,
+    mean_buffers,
+    mean_of_all,
+    store_buffers,
+)
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.topology import Topology
-from gala_mpi.mpi.bounded import BoundedCollectives
 from gala_mpi.mpi.collective import ClosedTogether, DisagreementError, alike_on_all_ranks
 from gala_mpi.mpi.room import NoRoomError
 from gala_mpi.mpi.waiting import wait_until
@@ -31,7 +37,7 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
     from torch import nn
 
-    from gala_mpi.gossip.flat import Flat
+    from gala_mpi.gossip.state import Flat
 
 OPTIONS = ("wire", "max_staleness", "neighbour_timeout_s", "delivery", "on_divergence", "while_waiting")
 # What a leader tells its node beside the parameters.

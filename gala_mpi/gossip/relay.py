@@ -29,8 +29,8 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.topology.relay_groups import relay_group_of
-from gala_mpi.gossip.transport.mailbox import whole_pages
+from gala_mpi.gossip.mailbox import whole_pages
+from gala_mpi.gossip.topology import find_relay_group
 from gala_mpi.mpi.room import ask_for_room
 from gala_mpi.mpi.window import PAGE_BYTES, Window
 
@@ -51,7 +51,7 @@ class Relay:
 
     def __init__(self, comm: Intracomm, leaders: Sequence[int], grad: npt.NDArray[np.float32]) -> None:
         ask_for_room(comm, leaders, relay_bytes(len(grad)) + PAGE_BYTES)
-        group = cast("Intracomm", comm.Split(relay_group_of(comm.rank, leaders)[0], comm.rank))
+        group = cast("Intracomm", comm.Split(find_relay_group(comm.rank, leaders)[0], comm.rank))
         self.size = group.size
         self._own = group.rank
         nbytes = group.size * relay_bytes(len(grad))

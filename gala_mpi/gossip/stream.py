@@ -30,7 +30,7 @@ import numpy as np
 import numpy.typing as npt
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.transport.mailboxes import Mailboxes
+    from gala_mpi.gossip.delivery import Mailboxes
 
 MESSAGE_BYTES = 2**18
 FEWEST_ROWS = 32

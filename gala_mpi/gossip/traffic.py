@@ -5,6 +5,17 @@ Who is sent to, and when there is a mix, `gossip` decides.
 A message has the parameters in the type of the wire, and behind them the statistics that go with them (`moments`), as
 they are when it is posted. They are one payload, so what protects the parameters protects both; and the statistics are
 merged where, and only where, the parameters are mixed.
+
+The ranks that a rank mixes with: who is heard, who is lost, and who is waited for.
+
+A neighbour is heard when it leaves a message. One that leaves none for the timeout is lost: it is left out of mixing
+and of waiting, until it is heard again. One that has said that it has finished, or pauses, leaves none, and is not
+waited for.
+
+Patience runs only while this rank looks. Between two looks it may have been stopped, for longer than the timeout, and
+those who wait for it meanwhile send nothing: of that time but a part of the timeout counts. Where updates are long, the
+parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is divided
+by their number.
 """
 
 from __future__ import annotations
@@ -12,28 +23,215 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.flat import Flat
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours, Received
-from gala_mpi.gossip.moments import NONE, Appendix, Moments
+from gala_mpi.gossip.graphs import Weights
+from gala_mpi.gossip.membership_rules import MOST_AT_ONCE, ROUNDED
+from gala_mpi.gossip.state import NONE, Appendix, Flat, Moments
+from gala_mpi.gossip.topology import mixing_weights
 
 if TYPE_CHECKING:
-    from gala_mpi.gossip.transport.mailbox import About, Delivery, Message
+    from gala_mpi.gossip.background import BackgroundInbox
+    from gala_mpi.gossip.mailbox import About, Delivery, Inbox, Message
+
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False)
+class InNeighbour:
+    """What this rank knows of one rank that sends to it."""
+
+    rank: int
+    inbox: Inbox | BackgroundInbox
+    silent_s: float = 0.0
+    update: int = 0
+    number: int | None = 0
+    """Of the last message; None if this rank was sent others before, and does not know their number."""
+    dropped: int = 0
+    staleness: int = 0
+    message_age_s: float = math.nan
+    message_update: int = 0
+    weight: float = math.nan
+    distance: float = math.nan
+    lost: bool = False
+    finished: bool = False
+    held: Message | None = None
+
+    def take(self) -> Message | None:
+        """Return the newest message, if there is one; it is held, and what was held is given up for it."""
+        message = self.inbox.take()
+        if message is not None:
+            if self.number is not None:
+                self.dropped += message.number - self.number - 1
+            self.number = message.number
+            self.update = message.update
+            self.finished = message.last
+            # What was taken before is valid no longer.
+            self.held = None if message.empty else message
+        return message
+
+    def note_mixed(self, message: Message, weight: float) -> None:
+        """Keep what is recorded of a message that was mixed."""
+        self.message_age_s = time.time() - message.time_s
+        self.message_update = message.update
+        self.weight = weight
+
+
+Received: TypeAlias = "tuple[InNeighbour, Message]"
+
+
+class InNeighbours:
+    """All in-neighbours of a rank, of which those are lost that are silent for `timeout_s` seconds.
+
+    `rounds` has the weights of messages in each round of the topology (`Topology.rounds`). `max_staleness` is the
+    number of updates without a message of a neighbour after which that one is waited for; None: nobody ever is.
+    While this rank is `stuck` (`MembershipTable.stuck`), the log does not blame those that it loses.
+    """
+
+    def __init__(
+        self,
+        neighbours: Sequence[InNeighbour],
+        timeout_s: float,
+        rounds: Sequence[Weights],
+        max_staleness: int | None = None,
+        stuck: Callable[[], bool] = bool,
+    ) -> None:
+        self._all = neighbours
+        self._timeout_s = timeout_s
+        self._rounds = rounds
+        self._max_staleness = max_staleness
+        self._stuck = stuck
+        self._looked_at_s: float | None = None
+        self._stand_in: InNeighbour | None = None
+
+    def stand_in(self, neighbour: InNeighbour | None) -> None:
+        """Hear this rank beside the topology's from now on, as some of those are gone. None ends that."""
+        self._stand_in = neighbour
+
+    @property
+    def everyone(self) -> Sequence[InNeighbour]:
+        """The topology's, and the one that stands in."""
+        return self._all if self._stand_in is None else [*self._all, self._stand_in]
+
+    def look(self) -> tuple[bool, bool]:
+        """Return whether there is a message to mix, and whether to wait for more: some neighbour is too stale.
+
+        One that is lost or has finished is not waited for, nor is the one that stands in. In a topology of several
+        rounds a neighbour is silent in most of them, so there the newest message of all counts; and a rank that may
+        never hear from some neighbour again waits for none.
+        """
+        passed_s = self._since_last_look()
+        has_messages = self._stand_in is not None and self._stand_in.inbox.fresh()
+        missing = []
+        for neighbour in self._all:
+            # Who has only paused resumes with a message.
+            if neighbour.finished and not neighbour.inbox.fresh():
+                continue
+            neighbour.silent_s += passed_s
+            if neighbour.inbox.fresh():
+                has_messages = True
+                neighbour.silent_s = 0.0
+                if neighbour.lost:
+                    neighbour.lost = False
+                    log.warning("rank %d is heard again and takes part in mixing", neighbour.rank)
+            elif neighbour.silent_s <= self._timeout_s * ROUNDED:
+                missing.append(neighbour.staleness)
+            elif not neighbour.lost:
+                neighbour.lost = True
+                log.log(
+                    logging.DEBUG if self._stuck() else logging.WARNING,
+                    "nothing heard from rank %d for %g s: it counts as lost and is left out of mixing",
+                    neighbour.rank,
+                    self._timeout_s,
+                )
+        if self._max_staleness is None or not missing:
+            return has_messages, False
+        if len(self._rounds) > 1:
+            silent = not has_messages and len(missing) == len(self._all)
+            return has_messages, silent and min(missing) >= self._max_staleness
+        return has_messages, max(missing) >= self._max_staleness
+
+    @property
+    def some(self) -> bool:
+        """Whether the topology gives this rank any."""
+        return bool(self._all)
+
+    @property
+    def all_silent(self) -> bool:
+        """Whether nobody is left who could send: all are lost, or have finished, and none stands in."""
+        return all(neighbour.finished or neighbour.lost for neighbour in self.everyone)
+
+    def _since_last_look(self) -> float:
+        """Return seconds that count; none at the first look, before which ranks are still being set up."""
+        now = time.monotonic()
+        before = self._looked_at_s
+        self._looked_at_s = now
+        return 0.0 if before is None else min(now - before, MOST_AT_ONCE * self._timeout_s / len(self._rounds))
+
+    def take(self) -> tuple[list[Received], int]:
+        """Return the newest message of each that has sent one with parameters, and how many messages those replaced."""
+        received = []
+        dropped = 0
+        for neighbour in self.everyone:
+            before = neighbour.dropped
+            message = neighbour.take()
+            dropped += neighbour.dropped - before
+            if message is not None and not message.empty:
+                received.append((neighbour, message))
+        return received, dropped
+
+    def weights(self, received: Sequence[Received]) -> list[float]:
+        """Return the weights of messages. What is left out stays with this rank's own parameters.
+
+        The rank that stands in has half of what all that are neither lost nor done would leave: over a graph of equal
+        weights that is the weight of one that is gone. In a topology of several rounds it has half of what the messages
+        leave.
+        """
+        if not received:
+            return []
+        stands_in = received[-1][0] is self._stand_in
+        usual = received[:-1] if stands_in else received
+        weights = mixing_weights(self._rounds, [(neighbour.rank, message.update) for neighbour, message in usual])
+        if not stands_in:
+            return weights
+        left = 1 - sum(weights)
+        if len(self._rounds) == 1:
+            there = [neighbour.rank for neighbour in self._all if not (neighbour.lost or neighbour.finished)]
+            left = min(left, 1 - sum(self._rounds[0][rank] for rank in there))
+        # It is the last of all.
+        return [*weights, left / 2]
+
+    def settle(self, received: Sequence[Received]) -> list[InNeighbour]:
+        """Update each neighbour's staleness after a mix, and return those whose message was not rejected."""
+        mixed = [neighbour for neighbour, _ in received if neighbour.held]
+        for neighbour in self.everyone:
+            neighbour.staleness = 0 if neighbour in mixed else neighbour.staleness + 1
+        return mixed
+
+    def held(self) -> list[Received]:
+        """Return the messages that are held, the newest first."""
+        held = [(neighbour, neighbour.held) for neighbour in self.everyone if neighbour.held]
+        return sorted(held, key=lambda pair: pair[1].time_s, reverse=True)
+
+    def restore_exit(self) -> None:
+        """Give up all messages: they are views of the window's memory."""
+        for neighbour in self.everyone:
+            neighbour.held = None
+
 
 # A message names the type of its parameters by its place here.
 WIRES = ("float32", "bfloat16", "float16")
 AGE = attrgetter("message_age_s")
 DISTANCE = attrgetter("distance")
-log = logging.getLogger(__name__)
 
 
 @dataclass

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from gala_mpi.errors import UsageError
 from gala_mpi.mpi.library import family
-from gala_mpi.units import in_units
+from gala_mpi.units import format_bytes
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -59,7 +59,7 @@ def in_words(space: Room | None, need: int, place: Path) -> str:
     """Describe the room that windows of `need` bytes together find at their place."""
     if space is None:
         return f"there is no {place}"
-    return f"the windows need {in_units(need)} of {place}, {in_units(space.free)} of {in_units(space.total)} free"
+    return f"the windows need {format_bytes(need)} of {place}, {format_bytes(space.free)} of {format_bytes(space.total)} free"
 
 
 def enlarge(space: Room | None, need: int, library: str) -> str:

@@ -1,4 +1,7 @@
-"""Waiting for other ranks: with a deadline, or for what is sure to come since whoever is silent becomes lost."""
+"""Waiting for other ranks: with a deadline, or for what is sure to come since whoever is silent becomes lost.
+
+The end of a thread that has called MPI.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from operator import attrgetter
+from pathlib import Path
 from typing import Protocol
 
 from gala_mpi import _native, output
@@ -177,7 +181,17 @@ class Watchdog:
         # Nobody may read the words.
         _native.end_within(SPEAK_WITHIN_S)
         try:
-            output.complain(f"{self.name} error: {message}; every thread's stack trace:")
+            output.print_to_stderr(f"{self.name} error: {message}; every thread's stack trace:")
             faulthandler.dump_traceback(STDERR, all_threads=True)
         finally:
             _native.exit_rank(1)
+
+
+def join_fully(thread: threading.Thread, timeout_s: float) -> bool:
+    """Wait until the operating system has ended a thread; False if it has not within `timeout_s` seconds.
+
+    Before Python 3.13, `join` returns ahead of the destructors of thread-local data. In those osc/ucx closes
+    the thread's connections, and a window that is freed meanwhile releases them a second time.
+    """
+    task = Path(f"/proc/self/task/{thread.native_id}")
+    return wait_until(lambda: not task.exists() and not thread.is_alive(), timeout_s)

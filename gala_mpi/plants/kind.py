@@ -1,12 +1,17 @@
-"""Task files: an FMU or an OpenFOAM case, with the signals, actions and reward that a TOML file names. Local."""
+"""Task files: an FMU or an OpenFOAM case, with the signals, actions and reward that a TOML file names. Local.
+
+A task file's [max_rates], as the settings --max-action-change and --initial-action. Local.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import shlex
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -14,23 +19,21 @@ from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.kinds.kind import (
     EnvInfo,
     Kind,
+    KnownReward,
     StoredEnvironment,
     Traits,
     instance_condition,
     instance_options,
     training_conditions,
 )
-from gala_mpi.envs.reward_terms import KnownReward
 from gala_mpi.errors import ConfigError, at_home
-from gala_mpi.plants.known_reward import known_reward
 from gala_mpi.plants.plant_env import FAILED, PlantEnv
-from gala_mpi.plants.rates import check_limited, limit_settings
 from gala_mpi.plants.stored import changed_parts, settle_substeps, store_task, stored_conditions, stored_substeps
+from gala_mpi.plants.task import Task, known_reward, load_task
 from gala_mpi.plants.task_file import about_task
-from gala_mpi.plants.wiring import Task, load_task
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.settings.conditions import Condition, combined
-from gala_mpi.settings.keywords import keyword
+from gala_mpi.settings.env_kwargs import Condition, combined, keyword
+from gala_mpi.settings.environment import UNLIMITED, format_changes, same_changes
 
 DURATION = "duration"
 RECORD = "record"
@@ -122,7 +125,7 @@ class TaskFileKind(Kind):
         options = instance_options(self, Instance())
         return task.lasting(options[DURATION]) if DURATION in options else task
 
-    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+    def with_episode_steps(self, steps: int) -> EnvironmentConfig:
         """The series must be long enough for that, from some of an evaluation's starts."""
         task = self._task
         duration_s = steps * task.file.timing.period_s
@@ -273,3 +276,44 @@ class _StoredTask(StoredEnvironment):
 
 def _record_folder(options: dict[str, Any]) -> Path | None:
     return at_home("env_kwargs", Path(str(options[RECORD]))).absolute() if RECORD in options else None
+
+
+rates_log = logging.getLogger(__name__)
+
+
+def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
+    """Both settings, if the task or `config` has a limit. Raises ConfigError if they disagree, or it cannot hold."""
+    file = task.file
+    changes = _changes(task, config.max_action_change)
+    if not changes:
+        return {}
+    initial = tuple(task.initial_action(name) for name in file.actions)
+    with about_task(file.path):
+        check_limited(task, changes, initial)
+    if config.initial_action not in ((), initial):
+        values = " ".join(f"{value:g}" for value in initial)
+        rates_log.warning("the initial action is %s, as in %s; set it in its [parameters]", values, file.path)
+    return {"max_action_change": changes, "initial_action": initial}
+
+
+def _changes(task: Task, given: tuple[float, ...]) -> tuple[float, ...]:
+    file = task.file
+    if not file.max_rates:
+        return given
+    own = tuple(min(file.max_rates.get(name, math.inf) * file.timing.period_s, UNLIMITED) for name in file.actions)
+    if given and not same_changes(given, own):
+        fault = f"[max_rates] in {file.path} allows {format_changes(own)} in a period, but the flag or the run has"
+        remedy = "leave out the flag if you gave it; a trained policy needs the [max_rates] that it was trained with"
+        raise ConfigError.because("max_action_change", f"{fault} {format_changes(given)}; {remedy}")
+    return own
+
+
+def check_limited(task: Task, changes: tuple[float, ...], initial: tuple[float, ...]) -> None:
+    """Raise ValueError if the plant, in one of its conditions, would see larger `changes` than the limit allows."""
+    for name, change, start in zip(task.file.actions, cycle(changes), cycle(initial), strict=False):
+        if change >= UNLIMITED:
+            continue
+        if task.variables[name].type == "integer":
+            raise ValueError(f"{name} is rounded to whole numbers, which would break its rate limit; give it none")
+        if name in task.file.random or task.initial_action(name) != start:
+            raise ValueError(f"{name} has a rate limit, so it must always start alike; set it in [parameters] alone")

@@ -2,14 +2,18 @@
 
 A kind is a `PlantModel`, listed in `PLANTS` under the name of its section. It knows only its variables and how to
 advance in time. Episodes, formulas, series, drawn values and the cost of a failure are the same for all kinds.
+
+What the drafts of task files share: TOML in which a plant's names stay text. Local.
 """
 
 from __future__ import annotations
 
 import importlib
+import json
 import math
+import re
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -19,6 +23,7 @@ import numpy as np
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.sections import Section
+from gala_mpi.signals import printable
 
 PLANTS = {
     "fmu": "gala_mpi.plants.fmu.model:FmuModel",
@@ -193,3 +198,18 @@ def plant_kind(name: str) -> type[PlantModel]:
     module, _, attribute = PLANTS[name].partition(":")
     kind: type[PlantModel] = getattr(importlib.import_module(module), attribute)
     return kind
+
+
+def joined(*sections: Iterable[str]) -> str:
+    """The lines of all sections, with an empty one between them. No name can end a line or a comment."""
+    return "\n\n".join("\n".join(map(printable, lines)) for lines in sections)
+
+
+def as_key(name: str) -> str:
+    """A name as a key, in quotes if it needs them."""
+    return name if re.fullmatch("[A-Za-z0-9_-]+", name) else quoted(name)
+
+
+def quoted(text: str) -> str:
+    """A text as a string."""
+    return json.dumps(text, ensure_ascii=False)

@@ -15,12 +15,12 @@ import gymnasium
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.envs.finite import LARGEST_REWARD
 from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.vector import LARGEST_REWARD
 from gala_mpi.plants.formula import Formula
 from gala_mpi.plants.plant import Plant, PlantFailedError, Value
+from gala_mpi.plants.task import Task
 from gala_mpi.plants.task_file import about_task
-from gala_mpi.plants.wiring import Task
 from gala_mpi.user_code import SimulatorError
 
 Array = npt.NDArray[np.float64]

@@ -27,9 +27,9 @@ from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.formats import JsonFile
 from gala_mpi.plants.plant import StepLimits
 from gala_mpi.plants.step_trial import NoStepError, find_substeps
+from gala_mpi.plants.task import Task
 from gala_mpi.plants.task_file import MOST_STEPS
-from gala_mpi.plants.wiring import Task
-from gala_mpi.settings.conditions import NOMINAL
+from gala_mpi.settings.env_kwargs import NOMINAL
 
 # Not task.toml: the user's own file may lie in the same folder.
 COPY_FILE = "trained-task.toml"

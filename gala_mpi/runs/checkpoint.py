@@ -1,8 +1,14 @@
 """Checkpoints: what a rank needs to resume, in one safetensors file, and the folder that a rank keeps them in.
 
-A name stands for a whole file, whenever a rank is killed. Tensors go by name. Facts are JSON in the file's metadata,
+A name stands for a whole file, whenever a rank is killed. Tensors go by name. CheckpointMetadata are JSON in the file's metadata,
 and a digest there covers both. Nothing that is read is ever executed: no pickle, and a file that is not what it should
 be raises CheckpointError.
+
+The reading of checkpoints that earlier releases stored. Stored files are never rewritten.
+
+`gala_mpi.settings.upgrade` converts their settings.
+
+When each rank writes its checkpoints: as often as is cheap, and one after the other, not all at once.
 """
 
 from __future__ import annotations
@@ -17,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -26,12 +32,23 @@ from msgspec import Meta
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import Finite, NewerFormatError, check_format, parse_object
-from gala_mpi.runs.comparable import A_TASK_FILE, environment_of, task_of
-from gala_mpi.runs.private_values import concealed, plain_arguments, read_key
-from gala_mpi.runs.upgrade import CHECKPOINT_FORMAT, upgrade_tensors
-from gala_mpi.settings.limits import SIMULATORS
+from gala_mpi.runs.stored_settings import A_TASK_FILE, concealed, environment_key, plain_arguments, read_key, task_key
+from gala_mpi.settings.config import SIMULATORS
 from gala_mpi.settings.upgrade import upgrade_settings
 from gala_mpi.validation import convert
+
+T = TypeVar("T")
+
+CHECKPOINT_FORMAT = 5
+# The heads' names in the earlier layout of format 1, and today's.
+HEADS = {"actor": "heads.0", "critic": "heads.1", "head": "heads.0.0"}
+OLD_TENSOR = re.compile(r"\A(parameters\.|optimiser\.mean_square\.)(actor|critic|head)(?=\.)")
+
+
+def upgrade_tensors(tensors: Mapping[str, T]) -> dict[str, T]:
+    """Give a checkpoint's tensors their current names. No current policy has a part with one of the old names."""
+    return {OLD_TENSOR.sub(lambda old: old[1] + HEADS[old[2]], name): tensor for name, tensor in tensors.items()}
+
 
 FOLDER = "checkpoints"
 BEST = "best.safetensors"
@@ -68,7 +85,7 @@ class NewerCheckpointError(CheckpointError):
 
 
 @dataclass(frozen=True)
-class Facts:
+class CheckpointMetadata:
     """All of a checkpoint that is no tensor. `time_s` is training time, and the sums are those of `schema`."""
 
     run_id: str
@@ -95,16 +112,16 @@ class Facts:
     @property
     def has_old_failure_cost(self) -> bool:
         """Whether its returns are a task file's from before format 5, in which a failure of the plant could pay."""
-        return self.version < 5 and A_TASK_FILE in environment_of(self.config)
+        return self.version < 5 and A_TASK_FILE in environment_key(self.config)
 
     @property
     def task(self) -> str:
         """What must be equal for the `best_return` of two checkpoints to be comparable."""
-        task = task_of(self.config)
+        task = task_key(self.config)
         return f"{task} with the old cost of a failure" if self.has_old_failure_cost else task
 
     @classmethod
-    def from_json(cls, text: str) -> Facts:
+    def from_json(cls, text: str) -> CheckpointMetadata:
         """Read what any release has stored. Raises ValueError if a field is missing, mistyped or out of range."""
         document = parse_object(text)
         version = check_format(document.pop("format", None), CHECKPOINT_FORMAT)
@@ -137,12 +154,12 @@ class Facts:
 class Checkpoint:
     """A checkpoint as it was read."""
 
-    facts: Facts
+    facts: CheckpointMetadata
     tensors: Tensors
     path: Path
 
 
-def encode(tensors: Tensors, facts: Facts) -> bytes:
+def encode(tensors: Tensors, facts: CheckpointMetadata) -> bytes:
     """Serialise a checkpoint."""
     # The analysis lists checkpoints, and does without this package.
     from safetensors.numpy import save
@@ -154,7 +171,7 @@ def encode(tensors: Tensors, facts: Facts) -> bytes:
     return made
 
 
-def decode(data: bytes) -> tuple[Facts, Tensors]:
+def decode(data: bytes) -> tuple[CheckpointMetadata, Tensors]:
     """Parse the bytes of a checkpoint. Raises ValueError for any that `encode` did not make."""
     from safetensors import SafetensorError
     from safetensors.numpy import load
@@ -172,7 +189,7 @@ def decode(data: bytes) -> tuple[Facts, Tensors]:
         raise ValueError(f"it is not a gala-mpi checkpoint ({first_line(error)})") from error
     if actual != digest:
         raise ValueError("it is corrupt (the digest differs)")
-    return Facts.from_json(text), upgrade_tensors(tensors)
+    return CheckpointMetadata.from_json(text), upgrade_tensors(tensors)
 
 
 def _metadata(header: bytes) -> dict[str, Any]:
@@ -202,7 +219,7 @@ def read(path: Path, largest_bytes: int) -> Checkpoint:
     return Checkpoint(_with_digests(facts, path), tensors, path)
 
 
-def read_facts(path: Path) -> Facts:
+def read_checkpoint_metadata(path: Path) -> CheckpointMetadata:
     """Read a checkpoint's metadata alone, without checking the digest. Raises CheckpointError."""
     try:
         # However large: no more than the header is read.
@@ -210,12 +227,12 @@ def read_facts(path: Path) -> Facts:
             length = int.from_bytes(file.read(8), "little")
             if length > LARGEST_HEADER_BYTES:
                 raise ValueError(NO_CHECKPOINT)
-            return _with_digests(Facts.from_json(_metadata(file.read(length))["facts"]), path)
+            return _with_digests(CheckpointMetadata.from_json(_metadata(file.read(length))["facts"]), path)
     except (OSError, KeyError, TypeError, ValueError, RecursionError) as error:
         raise _unusable(path, error) from error
 
 
-def _with_digests(facts: Facts, path: Path) -> Facts:
+def _with_digests(facts: CheckpointMetadata, path: Path) -> CheckpointMetadata:
     """Make the settings of a checkpoint from before format 5 comparable with those of a later resume of its run."""
     if plain_arguments(facts.config) and (key := read_key(path.parent.parent.parent)) is not None:
         return dataclasses.replace(facts, config=concealed(facts.config, key))
@@ -247,7 +264,7 @@ class CheckpointFolder:
             return newest_first(self.path.iterdir())
         return []
 
-    def save(self, tensors: Tensors, facts: Facts, *, best: bool) -> Path:
+    def save(self, tensors: Tensors, facts: CheckpointMetadata, *, best: bool) -> Path:
         """Write a checkpoint, as the best one too if it is, and remove what is too old. Raises OSError."""
         data = encode(tensors, facts)
         # Not the run's own folder: if that is gone, so is all that a checkpoint belongs to.
@@ -268,16 +285,16 @@ class CheckpointFolder:
             self._replace_best(data, facts)
         return mine
 
-    def save_best(self, tensors: Tensors, facts: Facts) -> None:
+    def save_best(self, tensors: Tensors, facts: CheckpointMetadata) -> None:
         """Write a checkpoint as the best one only. Raises OSError."""
         if not self._superseded(facts, self.path.iterdir()):
             self._replace_best(encode(tensors, facts), facts)
 
-    def _replace_best(self, data: bytes, facts: Facts) -> None:
+    def _replace_best(self, data: bytes, facts: CheckpointMetadata) -> None:
         """Write the best checkpoint. One of another task has not been beaten, so it is kept under another name."""
         path = self.path / BEST
         with contextlib.suppress(CheckpointError):
-            former = read_facts(path)
+            former = read_checkpoint_metadata(path)
             if former.task != facts.task:
                 path.replace(self.path / FORMER_BEST.format(former.segment))
         write_file(path, data)
@@ -287,7 +304,7 @@ class CheckpointFolder:
         return [*self.path.glob(BEST), *sorted(self.path.glob(FORMER_BEST.format("*")))]
 
     @staticmethod
-    def _superseded(facts: Facts, here: Iterable[Path]) -> bool:
+    def _superseded(facts: CheckpointMetadata, here: Iterable[Path]) -> bool:
         return any(int(match[1]) > facts.segment for path in here if (match := NAME.match(path.name)))
 
     @staticmethod
@@ -334,3 +351,44 @@ def ranks_with_checkpoints(run: Path) -> list[int]:
     if folder.is_dir() and not folder.is_symlink():
         ranks = [int(match[1]) for path in folder.iterdir() if (match := RANK.fullmatch(path.name))]
     return sorted(ranks)
+
+
+# What a file system of a cluster takes without its other users' noticing.
+TOGETHER_BYTES_PER_S = 2e9
+# Of a whole job. Each checkpoint creates, syncs, renames and removes a file, and one server may do that for all users.
+CHECKPOINTS_PER_S = 10.0
+SHARE_OF_TIME = 0.01
+LONGEST_INTERVAL_S = 300.0
+# Each divides the next, so ranks in step write at common instants even if they choose different ones.
+INTERVALS_S = tuple(LONGEST_INTERVAL_S / 2**halvings for halvings in range(8, -1, -1))
+
+
+def checkpoint_interval_s(cost_s: float, size: int, nbytes: int) -> float:
+    """Choose the shortest interval at which checkpoints burden neither a rank nor a shared file system.
+
+    Args:
+        cost_s: How long a checkpoint holds up this rank.
+        size: The ranks of the job.
+        nbytes: The size of a checkpoint.
+    """
+    # A rank cannot measure what its job costs the file system's other users.
+    shared_s = max(size / CHECKPOINTS_PER_S, size * nbytes / TOGETHER_BYTES_PER_S / SHARE_OF_TIME)
+    shortest_s = max(cost_s / SHARE_OF_TIME, shared_s)
+    return next((interval_s for interval_s in INTERVALS_S if interval_s >= shortest_s), LONGEST_INTERVAL_S)
+
+
+def turn_s(rank: int, size: int, nbytes: int, longest_s: float) -> float:
+    """Return how long a rank waits when all begin to write a checkpoint, as if one wrote after the other.
+
+    Args:
+        rank: The rank that asks.
+        size: The ranks of the job.
+        nbytes: The size of a checkpoint. They write at TOGETHER_BYTES_PER_S, which a few ranks do not notice.
+        longest_s: The longest wait of the last rank.
+    """
+    return min(size * nbytes / TOGETHER_BYTES_PER_S, longest_s) * rank / size
+
+
+def next_turn_s(time_s: float, every_s: float, phase: float) -> float:
+    """Return when a rank's turn comes next. It has one in each interval of `every_s`, at the share `phase` of it."""
+    return (math.floor(time_s / every_s - phase) + 1 + phase) * every_s

@@ -194,7 +194,7 @@ class Lease:
             self._thread.start()
             self._touch_if_late()
 
-    def let_go(self) -> bool:
+    def restore_exit(self) -> bool:
         """Stop touching the file. Returns whether this rank did touch it."""
         if self._thread is None:
             return False
@@ -214,7 +214,7 @@ class Lease:
         self._note(self._segment - 1, before)
 
     def _note(self, segment: int, end: End) -> None:
-        if not self.let_go():
+        if not self.restore_exit():
             return
         # Without the note the next start only waits for longer.
         with contextlib.suppress(OSError, LeaseError):

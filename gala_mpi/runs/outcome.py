@@ -1,23 +1,208 @@
-"""How a start of a run has ended and how many of its steps count, by its lease, checkpoints and metrics."""
+"""How a start of a run has ended and how many of its steps count, by its lease, checkpoints and metrics.
+
+The steps that are stored and count, for an algorithm that learns from a replay.
+
+Such a run loses no step whose transition is on disk, however old its checkpoints are. Each step then counts towards the
+budget, and so do the episodes, updates and training time that the metrics record up to it. A resume, `status`, `watch`
+and a dry run all count by this module.
+"""
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice
 from pathlib import Path
 
-from gala_mpi.exit_codes import AT_TIME_LIMIT, EXIT_ERROR, EXIT_HELD, EXIT_OK, EXIT_STOPPED, MEANING
-from gala_mpi.runs.checkpoint import CheckpointError, Facts, newest_checkpoints, newest_first, read_facts
-from gala_mpi.runs.comparable import stored_setting
+import h5py
+import numpy as np
+
+from gala_mpi.errors import AT_TIME_LIMIT, EXIT_ERROR, EXIT_HELD, EXIT_OK, EXIT_STOPPED, MEANING
+from gala_mpi.runs.checkpoint import (
+    LARGEST_COUNT,
+    LARGEST_SUM,
+    LONGEST_INTERVAL_S,
+    CheckpointError,
+    CheckpointMetadata,
+    newest_checkpoints,
+    newest_first,
+    read_checkpoint_metadata,
+)
 from gala_mpi.runs.lease import End
-from gala_mpi.runs.reader import RunError, read_header, read_metrics_file
-from gala_mpi.runs.run_folder import stored_rank_file
-from gala_mpi.runs.stored_steps import Listing, stored_progress
-from gala_mpi.runs.summary import summarise_rank, summarise_ranks
-from gala_mpi.runs.turns import LONGEST_INTERVAL_S
+from gala_mpi.runs.reader import RunError, StoredTable, predates, read_header, read_metrics_file
+from gala_mpi.runs.run_folder import metrics_files, stored_rank_file
+from gala_mpi.runs.stored_settings import stored_setting
+from gala_mpi.runs.summary import MOST_EPISODES, summarise_rank, summarise_ranks
+from gala_mpi.runs.transitions import StoredFile, examine, transition_files
 from gala_mpi.settings.algorithms import ALGORITHMS, spec_for
+
+# The tables whose rows give a rank's steps at an instant.
+COUNTING = ("progress", "updates", "episodes")
+
+
+@dataclass(frozen=True)
+class TransitionListing:
+    """The run in `folder`: its files of transitions by segment and rank, and each such segment's number of ranks."""
+
+    folder: Path
+    paths: dict[tuple[int, int], Path]
+    sizes: dict[int, int]
+
+    @classmethod
+    def of(cls, folder: Path) -> TransitionListing:
+        """List the folder. The metrics reveal a rank whose transitions were deleted."""
+        paths = transition_files(folder)
+        highest = dict(paths.keys())
+        sizes = {segment: 1 + max([rank, *metrics_files(folder, segment)]) for segment, rank in highest.items()}
+        return cls(folder, paths, sizes)
+
+
+@dataclass(frozen=True)
+class RankProgress:
+    """How far the `stored_steps` of one segment have taken a rank.
+
+    The other fields are from its metrics, and are 0 if those cannot be read: the segment's number of ranks, the steps
+    that the rank began it with, and the update and training time of its last row whose steps are all stored.
+    """
+
+    stored_steps: int
+    size: int = 0
+    begin_steps: int = 0
+    update: int = 0
+    time_s: float = 0.0
+
+
+@dataclass(frozen=True)
+class StoredProgress:
+    """The `steps` of all ranks, with those that the last start began with; and the `ranks` of the last `segment`.
+
+    That is the last segment with transitions and metrics, or -1 if there is none.
+    """
+
+    steps: int = 0
+    segment: int = -1
+    ranks: tuple[RankProgress, ...] = ()
+
+
+ForEachRank = Callable[[Callable[[int], RankProgress], int], list[RankProgress]]
+
+
+def _one_by_one(read: Callable[[int], RankProgress], size: int) -> list[RankProgress]:
+    return [read(rank) for rank in range(size)]
+
+
+def stored_progress(
+    listing: TransitionListing,
+    examine_file: Callable[[Path], StoredFile | None] = examine,
+    for_each_rank: ForEachRank = _one_by_one,
+) -> StoredProgress:
+    """Find out how far the stored steps have taken a run. Raises UsageError for transitions of a newer format.
+
+    An algorithm that learns from a replay loses no step whose transition is on disk, however old its checkpoints are.
+    Each such step counts towards the budget, and so do the episodes, updates and training time that the metrics record
+    up to it.
+
+    A job may share out the reading through `for_each_rank`, which gets a function of the rank and the number of ranks.
+    """
+    progress = StoredProgress()
+    steps = 0
+    for segment, size in reversed(listing.sizes.items()):
+        ranks = for_each_rank(partial(_of_rank, listing, examine_file, segment), size)
+        steps += sum(rank.stored_steps for rank in ranks)
+        if not progress.ranks and any(rank.size for rank in ranks):
+            progress = StoredProgress(segment=segment, ranks=tuple(ranks))
+        # Earlier segments are needed only if the metrics do not say what this one began with.
+        if all(rank.size == size for rank in ranks):
+            steps += sum(rank.begin_steps for rank in ranks)
+            break
+    return replace(progress, steps=steps)
+
+
+def _of_rank(
+    listing: TransitionListing, examine_file: Callable[[Path], StoredFile | None], segment: int, rank: int
+) -> RankProgress:
+    transitions = listing.paths.get((segment, rank))
+    stored = examine_file(transitions) if transitions else None
+    stored_steps = stored.count + stored.skipped if stored else 0
+    metrics = stored_rank_file(listing.folder, rank, segment)
+    try:
+        return read_metrics_file(metrics, partial(_read_progress, metrics, stored_steps))
+    except RunError:
+        return RankProgress(stored_steps)
+
+
+def _read_progress(path: Path, stored_steps: int, file: h5py.File) -> RankProgress:
+    header = read_header(path, file)
+    begin_steps = header.begin.agent_steps
+    update = header.begin.update
+    time_s = header.begin.time_s
+    for name in COUNTING:
+        if not predates(file, name):
+            table = StoredTable(file, name)
+            if count := _rows_up_to(table, "agent_steps", begin_steps + stored_steps):
+                (row,) = table.read(("time_s", "update"), slice(count - 1, count))
+                update = max(update, int(row["update"]))
+                time_s = max(time_s, float(row["time_s"]))
+    if max(update, begin_steps, time_s) >= LARGEST_COUNT:
+        raise ValueError("its counts are damaged")
+    return RankProgress(stored_steps, header.size, begin_steps, update, time_s)
+
+
+def _rows_up_to(table: StoredTable, column: str, limit: int) -> int:
+    """Count the rows in which an ascending column is at most `limit`."""
+    return bisect.bisect_right(
+        range(table.length), limit, key=lambda row: table.read((column,), slice(row, row + 1))[column][0]
+    )
+
+
+def with_records_since(facts: CheckpointMetadata, folder: Path, segment: int, update: int) -> CheckpointMetadata:
+    """Add to a checkpoint's metadata the episodes and sums that its rank has recorded since.
+
+    Args:
+        facts: The checkpoint's metadata.
+        folder: The run's folder. Metrics that cannot be read are left out.
+        segment: The last segment to read.
+        update: The last update to count.
+    """
+    for number in range(facts.segment, segment + 1):
+        with contextlib.suppress(RunError):
+            facts = read_metrics_file(
+                stored_rank_file(folder, facts.rank, number), partial(_read_records, facts, update)
+            )
+    return facts
+
+
+def _read_records(facts: CheckpointMetadata, update: int, file: h5py.File) -> CheckpointMetadata:
+    episodes = StoredTable(file, "episodes")
+    first = _rows_up_to(episodes, "update", facts.update)
+    end = max(_rows_up_to(episodes, "update", update), first)
+    rows = episodes.read(("env_index", "episode_return"), slice(max(first, end - MOST_EPISODES), end))
+    recent = [list(row) for row in rows[np.isfinite(rows["episode_return"])].tolist()]
+    return replace(
+        facts,
+        episodes=facts.episodes + end - first,
+        recent=facts.recent + recent,
+        counters=_newer_sums(StoredTable(file, "updates"), facts.counters, facts.update, update),
+        seconds=_newer_sums(StoredTable(file, "profile"), facts.seconds, facts.update, update, suffix="_s"),
+    )
+
+
+def _newer_sums(
+    table: StoredTable, sums: dict[str, float], after: int, update: int, suffix: str = ""
+) -> dict[str, float]:
+    """Update `sums` from the table's last row between `after` and `update`. Their columns' names end in `suffix`."""
+    count = _rows_up_to(table, "update", update)
+    if count <= _rows_up_to(table, "update", after):
+        return sums
+    names = [name for name in sums if name + suffix in (table.dtype.names or ())]
+    (row,) = table.read([name + suffix for name in names], slice(count - 1, count)).tolist()
+    newer = zip(names, row, strict=True)
+    return sums | {name: value for name, value in newer if math.isfinite(value) and abs(value) < LARGEST_SUM}
+
 
 ENDED = "ended, by a version that did not note how"
 KILLED = "killed"
@@ -53,7 +238,7 @@ class Outcome:
         return End(ended=True, code=EXIT_OK if finished else None, steps=steps)
 
     @cached_property
-    def _checkpoints(self) -> list[Facts]:
+    def _checkpoints(self) -> list[CheckpointMetadata]:
         return _last_checkpoints(self._folder)
 
     @property
@@ -133,12 +318,12 @@ def counted_steps(folder: Path) -> int:
     return _counted_steps(folder, _last_checkpoints(folder))
 
 
-def _counted_steps(folder: Path, checkpoints: list[Facts]) -> int:
+def _counted_steps(folder: Path, checkpoints: list[CheckpointMetadata]) -> int:
     if not checkpoints:
         return 0
     if _stored_steps_count(checkpoints):
         # A checkpoint's total may have steps of other ranks that those never stored.
-        return max(sum(one.agent_steps for one in checkpoints), stored_progress(Listing.of(folder)).steps)
+        return max(sum(one.agent_steps for one in checkpoints), stored_progress(TransitionListing.of(folder)).steps)
     newest = max(checkpoints, key=lambda one: one.update)
     if was_synchronous(newest):
         return newest.agent_steps * newest.size
@@ -147,18 +332,18 @@ def _counted_steps(folder: Path, checkpoints: list[Facts]) -> int:
     return steps_of_checkpoints(own, max(one.total_steps for one in checkpoints), newest.size)
 
 
-def _stored_steps_count(checkpoints: list[Facts]) -> bool:
+def _stored_steps_count(checkpoints: list[CheckpointMetadata]) -> bool:
     """Return whether the checkpoints' algorithm learns from stored transitions. An unknown one does not."""
     name = stored_setting(checkpoints[0].config, "learner", "algorithm") if checkpoints else None
     return isinstance(name, str) and name in ALGORITHMS and spec_for(name).off_policy
 
 
-def _last_checkpoints(folder: Path) -> list[Facts]:
+def _last_checkpoints(folder: Path) -> list[CheckpointMetadata]:
     """Read each rank's newest checkpoint of the last segment, the newest first. Damaged ones are left out."""
     readable = []
     for path in newest_first(newest_checkpoints(folder)):
         with contextlib.suppress(CheckpointError):
-            readable.append(read_facts(path))
+            readable.append(read_checkpoint_metadata(path))
     return [one for one in readable if one.segment == readable[0].segment]
 
 
@@ -167,7 +352,7 @@ def outdated_after_s(checkpoint_every_s: float | None) -> float:
     return max(OUTDATED_S, 2 * (checkpoint_every_s or LONGEST_INTERVAL_S))
 
 
-def _outdated_s(checkpoint: Facts) -> float:
+def _outdated_s(checkpoint: CheckpointMetadata) -> float:
     with contextlib.suppress(KeyError, TypeError, AttributeError):
         if checkpoint.config["exchange"]["exchange"] != "none":
             return outdated_after_s(checkpoint.config["record"].get("checkpoint_every_s"))
@@ -189,17 +374,17 @@ def steps_of_checkpoints(own: dict[int, int], known: int, size: int) -> int:
     return saved if len(own) == size else max(known, saved)
 
 
-def was_synchronous(checkpoint: Facts) -> bool:
+def was_synchronous(checkpoint: CheckpointMetadata) -> bool:
     """Return whether a checkpoint was written under all-reduce, where all ranks resume from the newest."""
     return bool(stored_setting(checkpoint.config, "exchange", "exchange") == "allreduce")
 
 
-def shares_budget(checkpoint: Facts) -> bool:
+def shares_budget(checkpoint: CheckpointMetadata) -> bool:
     """Return whether a checkpoint was written under --budget shared."""
     return bool(stored_setting(checkpoint.config, "run", "budget") == "shared")
 
 
-def is_final(folder: Path, checkpoint: Facts) -> bool:
+def is_final(folder: Path, checkpoint: CheckpointMetadata) -> bool:
     """Return whether a rank ended with the policy of this checkpoint because the whole job was ending.
 
     The others then only finished their rollouts, which may take minutes. False if the rank's metrics do not show it.

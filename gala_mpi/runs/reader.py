@@ -2,15 +2,30 @@
 
 Nothing is read but from the file itself, no more than it can hold, and never for ever. `watch` and the analysis both
 read through it. With `segments`, which finds a run's files, it needs only h5py and NumPy.
+
+A check of HDF5's global heaps, which hold text attributes, before the library parses them.
+
+They are the only metadata of a rank's file without a checksum. HDF5 walks a heap by the sizes of its objects, and
+loops forever, holding the GIL, if damage makes a step zero bytes long. Standard library only.
+
+An HDF5 file that is being written, or whose writer was killed, for a reader that never waits.
+
+In HDF5's own mode for such files (SWMR) a reader that meets a damaged part reads it again and again, without an end. So
+HDF5 is shown the file as if it had just been closed: its first bytes say that nobody writes, and how long it is. A part
+that is half written is an error at once.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import math
+import os
+import stat
+import struct
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -23,10 +38,118 @@ import numpy.typing as npt
 from h5py import h5d, h5l, h5o, h5s, h5t
 
 from gala_mpi.formats import NewerFormatError, check_format
-from gala_mpi.runs.comparable import stored_setting
-from gala_mpi.runs.growing_file import growing_file, left_open
 from gala_mpi.runs.schema import FIRST_TABLES, LATER_COLUMNS, SCHEMA_VERSION, TABLES
+from gala_mpi.runs.stored_settings import stored_setting
 from gala_mpi.validation import convert
+
+# Version 1, the only one.
+HEAP_SIGNATURE = b"GCOL\x01"
+# Of an object: index, 6 unused bytes, size. The heap's own header has its size in the same place.
+HEADER = struct.Struct("<H6xQ")
+FREE_SPACE = 0
+ALIGNMENT = 8
+LARGEST_BYTES = 2**26
+
+
+def check_heap(handle: int, at: int, read: bytes | memoryview) -> None:
+    """Raise ValueError if `read`, the bytes at offset `at` of the open file `handle`, begin a damaged global heap."""
+    if len(read) < HEADER.size or bytes(read[: len(HEAP_SIGNATURE)]) != HEAP_SIGNATURE:
+        return
+    size = HEADER.unpack_from(read)[1]
+    heap = os.pread(handle, min(size, LARGEST_BYTES), at)
+    if size < HEADER.size or len(heap) < size or not _walkable(heap):
+        raise ValueError(f"its text attributes at byte {at:,} are damaged")
+
+
+def _walkable(heap: bytes) -> bool:
+    place = HEADER.size
+    while place + HEADER.size <= len(heap):
+        index, size = HEADER.unpack_from(heap, place)
+        # The size of the free space includes its header.
+        step = size if index == FREE_SPACE else HEADER.size + size + -size % ALIGNMENT
+        if step < HEADER.size:
+            return False
+        place += step
+    return place <= len(heap)
+
+
+# The superblock, of version 3: where it says who has the file open, where the file ends, and its own checksum.
+SIGNATURE = b"\x89HDF\r\n\x1a\n"
+VERSION = 3
+LENGTH = 48
+OPEN_FOR = 11
+END = slice(28, 36)
+CHECKSUM = slice(44, 48)
+MASK = 0xFFFFFFFF
+
+
+@contextlib.contextmanager
+def growing_file(path: Path, *, cut: bool = False) -> Iterator[tuple[h5py.File, bool]]:
+    """Open the file as it is now, and yield it with whether its writer has closed it.
+
+    With `cut`, a closed file may lack its end. Opening or reading an unreadable file raises one of UNREADABLE.
+    """
+    # Opening a pipe would wait for its writer.
+    if not stat.S_ISREG(path.stat().st_mode):
+        raise ValueError("it is not a regular file")
+    with _AsIfClosed(path, cut) as source, h5py.File(source, "r", locking=False) as file:
+        yield file, not source.left_open
+
+
+def left_open(path: Path) -> bool:
+    """Return whether a file is being written, or its writer was killed."""
+    with path.open("rb") as file:
+        return _has_a_writer(file.read(LENGTH))
+
+
+def _has_a_writer(head: bytes | bytearray) -> bool:
+    return len(head) == LENGTH and head[:8] == SIGNATURE and head[8] == VERSION and head[OPEN_FOR] != 0
+
+
+class _AsIfClosed(io.FileIO):
+    """The bytes of a file for HDF5, those of one that is `left_open` behind a superblock of now."""
+
+    def __init__(self, path: Path, cut: bool = False) -> None:
+        super().__init__(path)
+        head = bytearray(self.read(LENGTH))
+        self.left_open = _has_a_writer(head)
+        if self.left_open or (cut and len(head) == LENGTH and head[:9] == SIGNATURE + bytes([VERSION])):
+            head[OPEN_FOR] = 0
+            head[END] = os.fstat(self.fileno()).st_size.to_bytes(8, "little")
+            head[CHECKSUM] = checksum(head[: CHECKSUM.start]).to_bytes(4, "little")
+        self._head = bytes(head)
+
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
+        """Read from the current place."""
+        at = self.tell()
+        count = super().readinto(buffer) or 0
+        if at < LENGTH:
+            known = self._head[at : at + count]
+            buffer[: len(known)] = known
+        check_heap(self.fileno(), at, memoryview(buffer)[:count])
+        return count
+
+
+def checksum(data: bytes | bytearray) -> int:
+    """Compute HDF5's checksum of a superblock: Bob Jenkins' lookup3 (public domain), of whole words."""
+    words: list[int] = np.frombuffer(data, "<u4").tolist()
+    a = b = c = (0xDEADBEEF + len(data)) & MASK
+    while len(words) > 3:
+        a = (a + words[0]) & MASK
+        b = (b + words[1]) & MASK
+        c = (c + words[2]) & MASK
+        for bits in (4, 6, 8, 16, 19, 4):
+            a, b, c = b, (c + b) & MASK, ((a - c) & MASK) ^ _rotated(c, bits)
+        del words[:3]
+    a, b, c = ((one + word) & MASK for one, word in zip((a, b, c), [*words, 0, 0], strict=False))
+    for bits in (14, 11, 25, 16, 4, 14, 24):
+        a, b, c = b, ((c ^ b) - _rotated(b, bits)) & MASK, a
+    return b
+
+
+def _rotated(word: int, bits: int) -> int:
+    return ((word << bits) | (word >> (32 - bits))) & MASK
+
 
 T = TypeVar("T")
 Rows = npt.NDArray[Any]
@@ -195,7 +318,7 @@ def _columns_type(name: str, encoded: bytes, columns: tuple[str, ...]) -> tuple[
     return dtype, h5t.py_create(dtype)
 
 
-def lengths_of(file: h5py.File) -> dict[str, int]:
+def table_lengths(file: h5py.File) -> dict[str, int]:
     """Count the rows of each table that can be read."""
     lengths = {}
     for name in TYPES:

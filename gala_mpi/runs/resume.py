@@ -28,11 +28,10 @@ from gala_mpi.runs.checkpoint import (
     NewerCheckpointError,
     ranks_with_checkpoints,
     read,
-    read_facts,
+    read_checkpoint_metadata,
 )
-from gala_mpi.runs.comparable import task_of
 from gala_mpi.runs.outcome import is_final, shares_budget, steps_of_checkpoints, was_synchronous
-from gala_mpi.runs.private_values import SETTINGS, concealed, new_key
+from gala_mpi.runs.stored_settings import SETTINGS, concealed, new_key, task_key
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import LEFT_OUT
 from gala_mpi.settings.sections import DERIVED_FROM
@@ -255,7 +254,7 @@ def _shares(candidates: dict[int, _Candidate], total: int, before: int, size: in
 
 def _is_final(run: Path, path: Path) -> bool:
     with contextlib.suppress(CheckpointError):
-        return is_final(run, read_facts(path))
+        return is_final(run, read_checkpoint_metadata(path))
     return False
 
 
@@ -341,7 +340,7 @@ def check_changes(before: TrainConfig, now: TrainConfig, run: Path) -> list[str]
             how = _changed_keys(value, new[name]) if name in SETTINGS else f"from {value} to {new[name]}"
             if how:
                 lines.append(f"changed: --{name.replace('_', '-')} {how}: {meaning}")
-    if task_of(earlier) != task_of(present) and lines:
+    if task_key(earlier) != task_key(present) and lines:
         lines.append("returns are now scored differently, so the best checkpoint is chosen anew; the old one is kept")
     return lines
 

@@ -35,12 +35,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
-from gala_mpi.errors import ConfigError, reaching
-from gala_mpi.exit_codes import EXIT_HELD
+from gala_mpi.errors import EXIT_HELD, ConfigError, reaching
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.formats import RUN_FORMAT, TRANSITIONS, JsonFile, NewerFormatError, check_format
 from gala_mpi.runs.lease import LEASE_FILE, End, HeldError, LeaseError, check_free, write_lease
-from gala_mpi.runs.private_values import KEY_FILE, key_for, new_key, plain_arguments
+from gala_mpi.runs.stored_settings import KEY_FILE, key_for, new_key, plain_arguments
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import CONFIG_BYTES, as_toml, read_config
 from gala_mpi.settings.upgrade import CONFIG_FORMAT, upgrade_settings
@@ -247,7 +246,7 @@ def _not_written(out: Path, error: OSError) -> ConfigError:
 def _reopen(config: TrainConfig) -> RunInfo:
     folder = config.run.resume
     assert folder is not None
-    run_id = run_id_of(folder)
+    run_id = read_run_id(folder)
     with reaching("resume", folder):
         last = max(segments(folder), default=0)
     segment = last + 1
@@ -300,7 +299,7 @@ def _tidy_up(folder: Path, last: int) -> None:
                 path.unlink()
 
 
-def run_id_of(folder: Path, setting: str = "resume") -> str:
+def read_run_id(folder: Path, setting: str = "resume") -> str:
     """Read the run's id. Raises a ConfigError of the `setting` that gave the folder if that is no run's."""
     try:
         identity = _IDENTITY.read(folder)
@@ -343,7 +342,7 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
 
 def trained_config(folder: Path, setting: str) -> TrainConfig:
     """Read the configuration of a run that has a policy. Raises a ConfigError of the `setting` that gave the folder."""
-    run_id_of(folder, setting)
+    read_run_id(folder, setting)
     if (config := saved_config(folder, setting)) is None:
         raise ConfigError.because(setting, f"{folder} was killed before training began; it has no policy")
     return config

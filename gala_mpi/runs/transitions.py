@@ -19,8 +19,7 @@ import numpy.typing as npt
 from gala_mpi.errors import UsageError
 from gala_mpi.files import first_line
 from gala_mpi.formats import TRANSITIONS, NewerFormatError, check_format
-from gala_mpi.runs.growing_file import growing_file
-from gala_mpi.runs.reader import UNREADABLE
+from gala_mpi.runs.reader import UNREADABLE, growing_file
 from gala_mpi.runs.recorder import TableFile
 
 # 2 has digests in place of the values of --env-kwargs and of conditions.

@@ -3,12 +3,9 @@
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings.config import TrainConfig
 from gala_mpi.settings.environment import EnvironmentConfig
-from gala_mpi.settings.exchange import ExchangeConfig
 from gala_mpi.settings.learner import LearnerConfig
-from gala_mpi.settings.marks import Repeated
-from gala_mpi.settings.policy import NETWORKS, PolicyConfig
-from gala_mpi.settings.record import RecordConfig
-from gala_mpi.settings.run import RunConfig
+from gala_mpi.settings.schema import Repeated
+from gala_mpi.settings.sections import NETWORKS, ExchangeConfig, PolicyConfig, RecordConfig, RunConfig
 
 __all__ = [
     "ConfigError",

@@ -17,8 +17,7 @@ from gala_mpi.settings.learner import (
     SACSettings,
     SharedSettings,
 )
-from gala_mpi.settings.policy import MLP, PolicyConfig
-from gala_mpi.settings.sections import Sections
+from gala_mpi.settings.sections import MLP, PolicyConfig, Sections
 
 # Stands for an algorithm that is chosen before a run has any settings.
 AUTO = "auto"
@@ -283,7 +282,7 @@ class ModelBasedSpec(OffPolicySpec):
 ALGORITHMS: dict[str, AlgorithmSpec] = {
     "a2c": OnPolicySpec(
         name="A2C",
-        implementation="gala_mpi.learning.algorithms.a2c.learner:A2C",
+        implementation="gala_mpi.learning.a2c:A2C",
         preset="a2c",
         learner_settings=A2CSettings,
         shortest_rollout=5,
@@ -292,7 +291,7 @@ ALGORITHMS: dict[str, AlgorithmSpec] = {
     ),
     "ppo": PPOSpec(
         name="PPO",
-        implementation="gala_mpi.learning.algorithms.ppo.learner:PPO",
+        implementation="gala_mpi.learning.ppo:PPO",
         preset="ppo",
         learner_settings=PPOSettings,
         # Advantages of shorter rollouts would rest on the critic alone.
@@ -302,7 +301,7 @@ ALGORITHMS: dict[str, AlgorithmSpec] = {
     ),
     "sac": SACSpec(
         name="SAC",
-        implementation="gala_mpi.learning.algorithms.sac.learner:SAC",
+        implementation="gala_mpi.learning.sac:SAC",
         preset="sac",
         family="sac",
         # The temperature always has Adam, with a momentum of its own.
@@ -310,7 +309,7 @@ ALGORITHMS: dict[str, AlgorithmSpec] = {
     ),
     "model-based": ModelBasedSpec(
         name="model-based",
-        implementation="gala_mpi.learning.algorithms.model_based.learner:ModelBased",
+        implementation="gala_mpi.learning.model_based.learner:ModelBased",
         preset="model-based",
         family="model-based",
         learner_settings=ReplaySettings,

@@ -1,4 +1,7 @@
-"""The section [environment]: settings of the environment and its simulators."""
+"""The section [environment]: settings of the environment and its simulators.
+
+The values of --max-action-change: one for all actuators, or one for each.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,34 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings.action_changes import checked_changes
-from gala_mpi.settings.conditions import parse_conditions
-from gala_mpi.settings.keywords import keyword
-from gala_mpi.settings.marks import Repeated, Stored
-from gala_mpi.settings.ranges import above_zero, at_least, fraction
+from gala_mpi.settings.env_kwargs import keyword, parse_conditions
+from gala_mpi.settings.schema import Repeated, Stored, above_zero, at_least, fraction
+
+# It stands for infinity, which JSON lacks, and which would turn sums of limits into NaN.
+UNLIMITED = 1e100
+
+
+def checked_changes(given: Sequence[float]) -> tuple[float, ...]:
+    """Return the limits as they are stored, or none if they limit nothing. Raises ConfigError."""
+    for value in given:
+        if not value > 0:
+            raise ConfigError("max_action_change", value, "a change above 0, or inf for an action without a limit")
+    changes = tuple(min(float(value), UNLIMITED) for value in given)
+    return changes if any(value < UNLIMITED for value in changes) else ()
+
+
+def same_changes(one: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two settings mean the same limits, but for the rounding of a rate times a period."""
+    if len(one) == 1 and other:
+        one = [*one] * len(other)
+    if len(other) == 1 and one:
+        other = [*other] * len(one)
+    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-15) for a, b in zip(one, other, strict=True))
+
+
+def format_changes(changes: Sequence[float]) -> str:
+    """Format the limits as the flag takes them, or as "none"."""
+    return " ".join(f"{value:.15g}" if value < UNLIMITED else "inf" for value in changes) or "none"
 
 
 def info_keys(log_info: Sequence[str]) -> tuple[str, ...]:

@@ -15,12 +15,10 @@ from gala_mpi.errors import ConfigError, abridged, at_home, reaching
 from gala_mpi.formats import check_format
 from gala_mpi.settings import spellings
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.config import TrainConfig
+from gala_mpi.settings.config import DEFAULT, SourcedSettings, TrainConfig
+from gala_mpi.settings.env_kwargs import unquoted
 from gala_mpi.settings.environment import named_environment
-from gala_mpi.settings.keywords import unquoted
-from gala_mpi.settings.marks import STORED
-from gala_mpi.settings.schema import build, list_settings, section_classes
-from gala_mpi.settings.sourced import DEFAULT, Sourced
+from gala_mpi.settings.schema import STORED, build, list_settings, section_classes
 from gala_mpi.settings.spellings import preset_names as preset_names
 from gala_mpi.settings.upgrade import CONFIG_FORMAT, REMOVED, upgrade_settings
 from gala_mpi.text_files import excerpt, read_text
@@ -81,7 +79,7 @@ def load_preset(preset: str) -> TrainConfig:
     return settings.config
 
 
-def preset_settings(preset: Preset | None, given: Mapping[str, Any]) -> Sourced:
+def preset_settings(preset: Preset | None, given: Mapping[str, Any]) -> SourcedSettings:
     """Return the settings that a run starts from: a complete `preset`, or else the built-in one beneath it.
 
     If no built-in preset is named, the `given` settings select one. Raises ConfigError.
@@ -90,7 +88,7 @@ def preset_settings(preset: Preset | None, given: Mapping[str, Any]) -> Sourced:
         base = preset
     else:
         base = read_preset((preset and preset.extends) or default_preset(given))
-    settings = Sourced()
+    settings = SourcedSettings()
     if base.extends:
         parent = read_preset(base.extends)
         settings.assign(parent.values, f"preset {parent.name}")

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings.marks import Stored
-from gala_mpi.settings.ranges import above_zero, at_least, fraction
+from gala_mpi.settings.schema import Stored, above_zero, at_least, fraction
 
 FROM_SPACES = (
     "learning_rate",

@@ -1,27 +1,138 @@
 """The path of a run's settings: a preset or a stored run, and then the flags.
 
 The values in a user's own preset file count as flags that come first. `derive` then fills in what follows from the job.
+
+The values that follow from others: defaults that adapt to the job, and a rank's share of the job's sizes.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import shlex
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings.action_changes import changes_in_words, same_changes
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.config import TrainConfig
-from gala_mpi.settings.derive import default_lambda
-from gala_mpi.settings.environment import EnvironmentConfig, check_named_once, named_environment
+from gala_mpi.settings.config import DEFAULT, FLAG, WORKERS, SourcedSettings, TrainConfig
+from gala_mpi.settings.env_kwargs import merged_keywords
+from gala_mpi.settings.environment import (
+    EnvironmentConfig,
+    check_named_once,
+    format_changes,
+    named_environment,
+    same_changes,
+)
 from gala_mpi.settings.files import SETTINGS, Preset, load_preset, preset_names, preset_settings, read_preset
-from gala_mpi.settings.keywords import merged_keywords
-from gala_mpi.settings.marks import STORED
-from gala_mpi.settings.policy import PolicyConfig
-from gala_mpi.settings.schema import flat_values
-from gala_mpi.settings.sourced import DEFAULT, FLAG, Sourced
+from gala_mpi.settings.schema import STORED, flat_values, list_settings
+from gala_mpi.settings.sections import DERIVED_FROM, PolicyConfig
+
+FEWEST_BATCHES = 40
+# The share of its own budget that the preset sac spends on its cautious start.
+CAUTIOUS_SHARE = 0.75
+HISTORY_UNDER_DISTURBANCES = 2
+# Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
+# average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
+SHORT_BUDGET = 60_000
+SHORT_LAMBDA = 0.9
+MOST_LENGTHENING = 2.5
+log = logging.getLogger(__name__)
+
+
+def derive(settings: SourcedSettings, ranks: int, conditions: int = 1) -> None:
+    """Adapt the defaults to the job, and derive each rank's simulators and rollout. Raises ConfigError.
+
+    What `from_spaces` names is left for the time when the simulators exist.
+
+    Args:
+        settings: The settings with the flags on top. They are changed in place.
+        ranks: The number of learning ranks.
+        conditions: The number of operating conditions in training, each of which needs a simulator.
+    """
+    values = settings.values
+
+    def is_open(*names: str) -> bool:
+        return settings.fixed.isdisjoint(names)
+
+    if is_open("action_penalty") and values["action_penalty"] and not values["scale_actions"]:
+        # The penalty draws actions towards 0, which may then be one of their bounds, or beyond it.
+        settings.assign({"action_penalty": 0.0}, "scale_actions is off")
+    if is_open("simulators", "total_simulators") and values["eval_every"] and values["eval_simulators"] == "own":
+        settings.override({"simulators": 1}, "eval_simulators is own")
+    has_memory = values["history"] or values["action_history"] or values["core"] != "none"
+    if is_open("history", "action_history") and values["disturb"] and not has_memory:
+        # From a history the policy can infer an episode's delay and gain.
+        settings.assign({"history": HISTORY_UNDER_DISTURBANCES}, "default under disturb")
+    # A small budget must leave enough updates, and some training at the full discount.
+    budget = values["total_steps"]
+    largest = {"batch_steps": max(budget // FEWEST_BATCHES, 1), "cautious_steps": int(CAUTIOUS_SHARE * budget)}
+    for name, limit in largest.items():
+        if is_open(name) and (values[name] or 0) > limit:
+            settings.assign({name: limit}, "derived from total_steps")
+    _cover_conditions(settings, ranks, conditions)
+
+    config = for_ranks(settings.config, ranks)
+    spec_for(config.learner.algorithm).check(config)
+    of_rank = flat_values(config)
+    for name, total in DERIVED_FROM.items():
+        if values[total] is not None:
+            # Whoever edits a configuration may overlook the setting for the whole job.
+            has_both = settings.sources[name] == settings.sources[total] and values["resume"] is None
+            if has_both and values[name] not in (of_rank[name], list_settings(TrainConfig)[name].default):
+                message = "the preset's %s = %s becomes %s, as it also sets %s; delete that to keep %s"
+                log.warning(message, name, values[name], of_rank[name], total, values[name])
+            settings.assign({name: of_rank[name]}, f"derived from {total}")
+
+
+def _cover_conditions(settings: SourcedSettings, ranks: int, conditions: int) -> None:
+    """Give each condition of training a simulator. Raises ConfigError if the user has asked for fewer."""
+    config = for_ranks(settings.config, ranks)
+    # Ranks that share nothing each need all conditions.
+    sharing = config.sharing(ranks)
+    present = sharing * config.environment.simulators
+    if present >= conditions:
+        return
+    problem = f"each of the {conditions} conditions of training needs a simulator, but a policy has only {present}"
+    if config.environment.total_simulators is None:
+        raise ConfigError.because("simulators", f"{problem}; give at least {math.ceil(conditions / sharing)}")
+    if settings.sources["total_simulators"] == FLAG:
+        raise ConfigError.because("total_simulators", f"{problem}; give at least {conditions}")
+    settings.assign({"total_simulators": conditions}, "one for each condition")
+
+
+def for_ranks(config: TrainConfig, ranks: int, agents: int = 1) -> TrainConfig:
+    """Return the configuration of each of the learning `ranks`, where a simulator has `agents` agents.
+
+    Raises ConfigError if a derived value is out of range.
+    """
+    environment = config.environment
+    learner = config.learner
+    sharing = config.sharing(ranks)
+    if environment.total_simulators is not None:
+        environment = replace(environment, simulators=round_simulators(config, environment.total_simulators / sharing))
+    if learner.batch_steps is not None:
+        steps = math.ceil(learner.batch_steps / sharing / environment.simulators / agents)
+        learner = replace(learner, rollout_steps=max(steps, spec_for(learner.algorithm).shortest_rollout))
+    return replace(config, environment=environment, learner=learner)
+
+
+def round_simulators(config: TrainConfig, wanted: float) -> int:
+    """Round the `wanted` simulators of a rank up, so that they fill its groups and workers."""
+    groups = config.environment.simulator_groups
+    workers = groups * config.environment.workers
+    # More workers than a rank may have stand for one per simulator.
+    unit = workers if 0 < workers <= WORKERS else groups
+    return unit * math.ceil(wanted / unit)
+
+
+def default_lambda(total_steps: int) -> float:
+    """Return the default PPO's gae_lambda for a budget."""
+    lengthening = min(max(total_steps / SHORT_BUDGET, 1), MOST_LENGTHENING)
+    return round(1 - (1 - SHORT_LAMBDA) / lengthening, 6)
+
 
 RESUMED = "resumed run"
 TRAINED = "--init-from run"
@@ -50,7 +161,7 @@ def apply_flags(
     config: TrainConfig | None = None,
     resumed: TrainConfig | None = None,
     read_trained: Callable[[Path], TrainConfig] | None = None,
-) -> Sourced:
+) -> SourcedSettings:
     """Put a run's flags over the settings that it starts from. Raises ConfigError.
 
     Args:
@@ -114,7 +225,7 @@ def with_file(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 def _start_from_preset(
     preset: Preset | None, given: Mapping[str, Any], kind_defaults: KindDefaults, trained: TrainConfig | None
-) -> Sourced:
+) -> SourcedSettings:
     """Start from a preset. A built-in one is general, so the kind of simulator and a trained policy refine it."""
     settings = preset_settings(preset, given)
     if preset is None or preset.name in preset_names() or not preset.is_complete:
@@ -125,9 +236,9 @@ def _start_from_preset(
     return settings
 
 
-def _start_from_run(run: TrainConfig, source: str, preset: Preset | None) -> Sourced:
+def _start_from_run(run: TrainConfig, source: str, preset: Preset | None) -> SourcedSettings:
     """Start from a stored run. A requeued job repeats its `preset`, of which a complete one must not change the run."""
-    settings = Sourced()
+    settings = SourcedSettings()
     settings.assign(flat_values(run), source)
     if preset is not None and preset.is_complete:
         # The preset of another environment is then refused.
@@ -135,9 +246,9 @@ def _start_from_run(run: TrainConfig, source: str, preset: Preset | None) -> Sou
     return settings
 
 
-def _start_from_config(config: TrainConfig, resumed: TrainConfig | None) -> Sourced:
+def _start_from_config(config: TrainConfig, resumed: TrainConfig | None) -> SourcedSettings:
     """Start from a configuration. The spaces choose nothing that the caller has changed in its built-in preset."""
-    settings = Sourced()
+    settings = SourcedSettings()
     values = flat_values(config)
     settings.assign(values, CONFIG)
     original = flat_values(load_preset(values["preset"])) if values["preset"] in preset_names() else values
@@ -149,7 +260,7 @@ def _start_from_config(config: TrainConfig, resumed: TrainConfig | None) -> Sour
     return settings
 
 
-def _keep_from_resumed(settings: Sourced, resumed: TrainConfig) -> None:
+def _keep_from_resumed(settings: SourcedSettings, resumed: TrainConfig) -> None:
     """Keep what the run has settled: what its spaces and its first reset chose, and the environment's arguments."""
     values = settings.values
     values["from_spaces"] = tuple(name for name in values["from_spaces"] if name in resumed.learner.from_spaces)
@@ -158,7 +269,7 @@ def _keep_from_resumed(settings: Sourced, resumed: TrainConfig) -> None:
         settings.assign({"action_masks": resumed.environment.action_masks}, RESUMED)
 
 
-def _follow_budget(settings: Sourced, earlier: TrainConfig) -> None:
+def _follow_budget(settings: SourcedSettings, earlier: TrainConfig) -> None:
     """Raise a lambda that an earlier run's budget chose. With it, the steps of a larger one can make a policy worse."""
     values = settings.values
     is_inherited = settings.sources["gae_lambda"] in (RESUMED, TRAINED) and "gae_lambda" not in values["from_spaces"]
@@ -176,7 +287,7 @@ def _select(config: TrainConfig, names: Iterable[str]) -> dict[str, Any]:
     return {name: values[name] for name in names}
 
 
-def _require_code(settings: Sourced, flags: Mapping[str, Any]) -> None:
+def _require_code(settings: SourcedSettings, flags: Mapping[str, Any]) -> None:
     """Raise ConfigError unless the `flags` name or replace all code that a file names. No file may choose what runs."""
     unnamed = []
     origin = "preset"
@@ -194,7 +305,7 @@ def _require_code(settings: Sourced, flags: Mapping[str, Any]) -> None:
         )
 
 
-def _check_networks(settings: Sourced, trained: TrainConfig | None) -> None:
+def _check_networks(settings: SourcedSettings, trained: TrainConfig | None) -> None:
     """Raise ConfigError if the algorithm has no use for the networks of --init-from."""
     name = settings.values["algorithm"]
     spec = spec_for(name)
@@ -206,7 +317,7 @@ def _check_networks(settings: Sourced, trained: TrainConfig | None) -> None:
         raise ConfigError.because("init_from", f"{problem}; {remedy}")
 
 
-def _check_algorithm(made_for: str, settings: Sourced, source: str) -> None:
+def _check_algorithm(made_for: str, settings: SourcedSettings, source: str) -> None:
     """Raise ConfigError if the settings of `source` were made for another algorithm, and would cripple this one."""
     algorithm = settings.values["algorithm"]
     own_preset = spec_for(algorithm).preset
@@ -231,7 +342,7 @@ def _refuse_lost_statistics(wrappers: Iterable[str]) -> None:
             raise ConfigError.because("wrapper", f"{why}; use {LOSES_STATISTICS[name]} instead")
 
 
-def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
+def check_same_policy(config: TrainConfig, trained: TrainConfig) -> None:
     """Raise ConfigError if the tensors of the `trained` run would act differently under `config`."""
     here = flat_values(config) | {"action_history": config.environment.history_lengths[1]}
     there = flat_values(trained) | {"action_history": trained.environment.history_lengths[1]}
@@ -240,7 +351,7 @@ def check_meaning(config: TrainConfig, trained: TrainConfig) -> None:
         problem = f"{was_trained} {there['base_controller'] or 'none'}"
         raise ConfigError.because("base_controller", f"{problem}; --init-from needs one in both runs, or in neither")
     if not same_changes(here["max_action_change"], there["max_action_change"]):
-        limits = f"{changes_in_words(there['max_action_change'])}, not {changes_in_words(here['max_action_change'])}"
+        limits = f"{format_changes(there['max_action_change'])}, not {format_changes(here['max_action_change'])}"
         raise ConfigError.because("max_action_change", f"{was_trained} {limits}; --init-from needs the same limit")
     for name in SHAPES_POLICY:
         if here[name] != there[name]:

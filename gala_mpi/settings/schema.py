@@ -2,6 +2,10 @@
 
 Flags, keywords, the keys of a preset, the help and the reference are all made from this. A field's help is the string
 that follows it in its class.
+
+Annotations that say how a setting is given.
+
+Range checks of a section's settings. Each raises ConfigError.
 """
 
 from __future__ import annotations
@@ -14,9 +18,45 @@ import textwrap
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
-from gala_mpi.settings.marks import POSITIONAL
+from gala_mpi.errors import ConfigError
+
+T = TypeVar("T")
+POSITIONAL = "positional"
+REPEATED = "repeated"
+STORED = "stored"
+Positional = Annotated[T, POSITIONAL]
+# An attribute of a stored policy, which has no flag or keyword.
+Stored = Annotated[T, STORED]
+# A list whose flag is repeated, with one value each time.
+Repeated = Annotated[tuple[str, ...], REPEATED]
+
+
+def at_least(section: object, lowest: float, *names: str, below: int = 2**63) -> None:
+    """Raise ConfigError unless each named setting is None, or at least `lowest` and below `below`."""
+    for name in names:
+        value = getattr(section, name)
+        if value is not None and not lowest <= value < below:
+            power = below.bit_length() - 1
+            raise ConfigError(name, value, f"a number of at least {lowest:g}, below 2**{power}")
+
+
+def above_zero(section: object, *names: str) -> None:
+    """Raise ConfigError unless each named setting is None, or finite and positive."""
+    for name in names:
+        value = getattr(section, name)
+        if value is not None and not 0 < value < float("inf"):
+            raise ConfigError(name, value, "a finite number above 0")
+
+
+def fraction(section: object, *names: str) -> None:
+    """Raise ConfigError unless each named setting is from 0 to 1."""
+    for name in names:
+        value = getattr(section, name)
+        if not 0 <= value <= 1:
+            raise ConfigError(name, value, "a number from 0 to 1")
+
 
 Options = TypeVar("Options")
 

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.settings.policy import NETWORKS
 from gala_mpi.settings.schema import Setting
+from gala_mpi.settings.sections import NETWORKS
 
 # American spellings, and the names that stable-baselines3 and CleanRL use for the same quantity.
 ALIASES = {

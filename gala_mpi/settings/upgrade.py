@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from gala_mpi.settings.keywords import PLACEHOLDER, value_of
+from gala_mpi.settings.env_kwargs import PLACEHOLDER, value_of
 
 CONFIG_FORMAT = 5
 

@@ -1,4 +1,4 @@
-/* Private: the messages, and what a transport provides. gala_mpi/envs/solvers/solver_protocol.py is the other end. */
+/* Private: the messages, and what a transport provides. gala_mpi/envs/solvers/protocol.py is the other end. */
 #ifndef GALA_PROTOCOL_H
 #define GALA_PROTOCOL_H
 

@@ -1,4 +1,4 @@
-/* The transport of a solver that is launched beside gala-mpi. gala_mpi/envs/solvers/solver_launch.py is the other end. */
+/* The transport of a solver that is launched beside gala-mpi. gala_mpi/envs/solvers/launch.py is the other end. */
 #ifndef _XOPEN_SOURCE
 #define _XOPEN_SOURCE 700
 #endif
@@ -19,7 +19,7 @@
 /* What both programs notice, gala-mpi reports: the solver leaves it this long. */
 #define GRACE_S 30.0
 #define YIELD_FOR_S 0.002
-/* As in gala_mpi/envs/solvers/solver_log.py, which quotes what follows it. */
+/* As in gala_mpi/envs/solvers/log.py, which quotes what follows it. */
 #define LOG_MARK "--- gala-mpi: the solver starts ---"
 
 enum { LEARNER = 1, SOLVER_RANK };

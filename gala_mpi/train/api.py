@@ -10,16 +10,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gala_mpi import output
-from gala_mpi.errors import UsageError
-from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
+from gala_mpi.errors import EXIT_ERROR, EXIT_OK, EXIT_STOPPED, UsageError
 from gala_mpi.mpi.collective import RankFailureError, alike_on_all_ranks, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.auto.choice import read_or_open
-from gala_mpi.train.callbacks.base import Callback
+from gala_mpi.train.auto import read_or_open
+from gala_mpi.train.callbacks import Callback
+from gala_mpi.train.keywords import Keywords, checked_config, stored_code
 from gala_mpi.train.launch import LATE, START_WITHIN_S, Launch
 from gala_mpi.train.result import TrainingError, TrainingInterrupted, TrainResult
-from gala_mpi.train.settings.keywords import Keywords, checked_config, stored_code
 from gala_mpi.train.signals import StopRequest, heard_by
 from gala_mpi.user_code import kind_and_text
 

@@ -15,8 +15,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
+from gala_mpi.envs.instance import seed_at_start
 from gala_mpi.envs.making import MakeEnv, make_one
-from gala_mpi.envs.seeding import seed_at_start
 from gala_mpi.errors import UsageError
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks, on_first_rank
 from gala_mpi.mpi.waiting import Watchdog, wait_until
@@ -29,11 +29,11 @@ from gala_mpi.runs.run_folder import (
 )
 from gala_mpi.self_check import check_kernels
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.auto.choice import OpenChoice
-from gala_mpi.train.callbacks.base import Callback
-from gala_mpi.train.machine.libraries import launch, singletons
+from gala_mpi.train.auto import OpenChoice
+from gala_mpi.train.callbacks import Callback
+from gala_mpi.train.configure import Resolution
+from gala_mpi.train.preflight import launch, singletons
 from gala_mpi.train.result import TrainResult
-from gala_mpi.train.settings.resolve import Resolution
 from gala_mpi.train.signals import StopRequest, settle
 from gala_mpi.warning_log import WarningLog, note_printed
 
@@ -128,9 +128,9 @@ class Launch:
             held = setting_up.enter_context(_holding(config, comm)) if config.run.resume else None
             # Only now: torch takes seconds to import, and a bad setting should be reported at once.
             with _for_good():
-                from gala_mpi.train.assembly.assemble import build_trainer
+                from gala_mpi.train.build import build_trainer
                 from gala_mpi.train.loop import run_loop
-                from gala_mpi.train.records.announcements import describe_end, describe_start
+                from gala_mpi.train.progress import describe_end, describe_start
                 from gala_mpi.train.shutdown import Shutdown
 
             info, lease = held or setting_up.enter_context(_holding(config, comm))
@@ -164,7 +164,7 @@ class Launch:
                     # Where checkpoints could not be written, the next start is not to count on them.
                     lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
         finally:
-            lease.let_go()
+            lease.restore_exit()
         if not result.lost:
             shutdown.free()
             _unfreed.remove(shutdown)
@@ -196,7 +196,7 @@ def _holding(config: TrainConfig, comm: Intracomm) -> Iterator[tuple[RunInfo, Le
     try:
         yield info, lease
     except BaseException as error:
-        lease.let_go()
+        lease.restore_exit()
         if isinstance(error, UsageError | RankFailureError):
             # Raised on all ranks: none writes the lease any more.
             comm.Barrier()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gala_mpi.learning.algorithms.base import Update
-from gala_mpi.learning.algorithms.noise import perturbed
-from gala_mpi.train.coordination.handover import RolloutAbandonedError
+from gala_mpi.learning.algorithm import Update
+from gala_mpi.learning.optimisers import perturbed
+from gala_mpi.train.rank_state import RolloutAbandonedError
 from gala_mpi.train.trainer import Trainer
 
 

@@ -10,9 +10,9 @@ from contextlib import ExitStack, contextmanager
 import numpy as np
 import torch
 
-from gala_mpi.envs.seeding import seed_globals
+from gala_mpi.envs.instance import seed_globals
 from gala_mpi.train.signals import hear_again
-from gala_mpi.user_code import let_go
+from gala_mpi.user_code import restore_exit
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def borrowed_process() -> Iterator[None]:
         # A run's parts form cycles, which the next call would freeze before Python collects them.
         stack.callback(gc.collect)
         stack.callback(gc.unfreeze)
-        stack.callback(let_go)
+        stack.callback(restore_exit)
         # Forget what an earlier call has seeded.
         seed_globals(0)
         yield

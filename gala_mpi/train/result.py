@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from gala_mpi.exit_codes import EXIT_ERROR
+from gala_mpi.errors import EXIT_ERROR
 from gala_mpi.settings import TrainConfig
 from gala_mpi.units import spans
 

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gala_mpi.exit_codes import code_of_run
+from gala_mpi.errors import run_exit_code
 from gala_mpi.files import first_line
 from gala_mpi.gossip.consensus import DivergedError
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import MpiError
 from gala_mpi.output import event
-from gala_mpi.train.control.heartbeat import Heartbeat
-from gala_mpi.train.control.stopping import BY_ANOTHER
-from gala_mpi.train.coordination.handover import HEARTBEAT_EVERY_S
-from gala_mpi.train.evaluation.verdict import conclude
+from gala_mpi.train.heartbeat import Heartbeat
+from gala_mpi.train.rank_state import HEARTBEAT_EVERY_S
 from gala_mpi.train.result import TrainResult
+from gala_mpi.train.stop_rule import BY_ANOTHER
 from gala_mpi.train.trainer import Trainer
+from gala_mpi.train.verdict import conclude
 from gala_mpi.user_code import log_error, summary
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class Shutdown:
 
     def _exit_code(self, lost: list[int]) -> int:
         run_table = self._run_table
-        return code_of_run(
+        return run_exit_code(
             failed=self.error is not None or bool(run_table.failed),
             stopped=self._trainer.stop_rule.reason() is not None and not run_table.early,
             lost=bool(lost),

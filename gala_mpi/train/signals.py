@@ -79,7 +79,7 @@ def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = Tru
                     os.read(read_end, 4096)
                 os.set_blocking(read_end, True)
                 if speaks and signal.SIGINT in arrived and not _is_readable(read_end, ACKNOWLEDGE_AFTER_S):
-                    output.complain(ACKNOWLEDGEMENT)
+                    output.print_to_stderr(ACKNOWLEDGEMENT)
         os.close(read_end)
 
     heard_at_s: list[float] = []

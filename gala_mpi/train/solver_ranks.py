@@ -34,18 +34,16 @@ import gymnasium
 from mpi4py import MPI
 
 from gala_mpi import output
-from gala_mpi.envs.instance import current_instance, making
+from gala_mpi.envs.agents import MultiAgentEnv
+from gala_mpi.envs.instance import current_instance, making, seed_globals
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one
-from gala_mpi.envs.multi_agent import MultiAgentEnv
-from gala_mpi.envs.seeding import seed_globals
 from gala_mpi.envs.workers.reaper import own_reaper
 from gala_mpi.errors import UsageError
-from gala_mpi.mpi.collective import leave
-from gala_mpi.mpi.groups import part
+from gala_mpi.mpi.collective import leave, part
 from gala_mpi.mpi.waiting import Watchdog, wait_until
 from gala_mpi.mpi.window import MpiError, library_version, may_call_from_threads
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.train.machine.libraries import thread_level
+from gala_mpi.train.preflight import thread_level
 from gala_mpi.train.signals import StopRequest, hear_again
 from gala_mpi.user_code import SimulatorError, summary, user_code
 from gala_mpi.warning_log import Entry, WarningLog, note

@@ -9,7 +9,7 @@ from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import measures, scores
 from gala_analysis.efficiency import costs
 from gala_analysis.runs import read_run
-from gala_mpi.runs.comparable import environment_of
+from gala_mpi.runs.stored_settings import environment_key
 
 
 def make(folder, algorithm, value, **environment):
@@ -96,4 +96,4 @@ def test_efficiency_is_relative_to_all_the_smallest_runs(tmp_path):
 def test_settings_that_the_first_release_lacks_make_no_other_task():
     old = {"env": "CartPole-v1"}
     new = old | {"env_kwargs": [], "wrapper": [], "env_command": None}
-    assert environment_of({"environment": old}) == environment_of({"environment": new})
+    assert environment_key({"environment": old}) == environment_key({"environment": new})

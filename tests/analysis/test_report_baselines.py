@@ -11,8 +11,8 @@ from gala_analysis.report.figures import figures
 from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.exit_codes import EXIT_HELD
-from gala_mpi.runs.comparisons import (
+from gala_mpi.errors import EXIT_HELD
+from gala_mpi.runs.evaluations import (
     COMPARISONS_FILE,
     MOST,
     Comparison,

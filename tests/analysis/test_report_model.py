@@ -14,9 +14,11 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.model import ERRORS, questions, trusts
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
-from gala_mpi.runs.prediction import PREDICTION_FILE, Course, StoredPrediction, write_prediction
+from gala_mpi.runs.json_files import PREDICTION_FILE, PredictedSignal, StoredPrediction, write_prediction
 
-PREDICTION = StoredPrediction((Course("<T>", "K", (300.01, 300.02, 300.04), (300.01, 300.03, 300.05), 2.0),), 1500, 2)
+PREDICTION = StoredPrediction(
+    (PredictedSignal("<T>", "K", (300.01, 300.02, 300.04), (300.01, 300.03, 300.05), 2.0),), 1500, 2
+)
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ from made_runs import CONFIG, episode, row, write_rank
 from matplotlib.figure import Figure
 
 from gala_analysis import compare, convert, curves, efficiency, learning_curves, replay, staleness, throughput
+from gala_analysis.command_line import as_text
 from gala_analysis.consensus import distances
-from gala_analysis.csv_cells import as_text
 from gala_analysis.events import events
 from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find

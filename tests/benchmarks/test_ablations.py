@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from conftest import ROOT
 
-from gala_mpi.learning.algorithms.ppo.heuristics import HEURISTICS, PPOHeuristics
+from gala_mpi.learning.ppo import HEURISTICS, PPOHeuristics
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.schema import flat_values
 

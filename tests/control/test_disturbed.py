@@ -13,16 +13,16 @@ from toy_plant import task_fixture  # noqa: F401
 
 import gala_mpi
 from gala_mpi.control.policy_view import policy_view
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.runs.comparable import environment_of
-from gala_mpi.runs.datasets.origin import Origin
-from gala_mpi.runs.datasets.recording import record_evaluation, transcribe
+from gala_mpi.runs.datasets.description import Origin
+from gala_mpi.runs.datasets.replay import record_evaluation, transcribe
 from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.stored_settings import environment_key
 from gala_mpi.runs.transitions import examine, transition_files
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.train.configure import read_settings
 
 GAUGE = EnvironmentConfig(env="gauges:Gauge", simulators=2, disturb=True)
 ASKED = np.arange(1.0, STEPS + 1)
@@ -113,8 +113,8 @@ def test_discrete_actions_are_only_late_and_what_cannot_be_disturbed_is_refused(
 def test_stored_transitions_and_a_resume_tell_disturbed_runs_from_others(tmp_path):
     plain = TrainConfig(environment=replace(GAUGE, disturb=False))
     disturbed = TrainConfig(environment=GAUGE)
-    assert environment_of(plain.as_dict()) == '["gauges:Gauge", [], [], null, null]'
-    origin = Origin.read(environment_of(disturbed.as_dict()))
+    assert environment_key(plain.as_dict()) == '["gauges:Gauge", [], [], null, null]'
+    origin = Origin.read(environment_key(disturbed.as_dict()))
     assert origin == Origin.of(GAUGE)
     assert list(Origin.of(plain.environment).differences(origin)) == ["--disturb is given only there"]
     assert "best checkpoint is chosen anew" in check_changes(plain, disturbed, tmp_path)[-1]
@@ -139,8 +139,8 @@ def test_a_policy_without_memory_gets_a_history():
 
 def test_a_reward_formula_does_not_hold_for_disturbed_signals(task):
     config = EnvironmentConfig(env=str(task().file.path))
-    assert kind_of(config).describe().known_reward.term is not None
-    assert kind_of(replace(config, disturb=True)).describe().known_reward.term is None
+    assert find_kind(config).describe().known_reward.term is not None
+    assert find_kind(replace(config, disturb=True)).describe().known_reward.term is None
 
 
 @pytest.mark.extended

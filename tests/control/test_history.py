@@ -13,10 +13,8 @@ from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.runs.datasets.loading import load
-from gala_mpi.runs.datasets.recording import record, transcribe
-from gala_mpi.runs.datasets.spaces import Spaces
-from gala_mpi.runs.datasets.windows import file_with_windows
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.datasets.replay import file_with_windows, load, record, transcribe
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 
 CART = EnvironmentConfig(env="hidden_speed:Cart", simulators=2, history=2, action_history=3)

@@ -9,14 +9,13 @@ from gymnasium.spaces import Box, Discrete
 from hidden_speed import Cart
 
 from gala_mpi.control.arrays import to_pairs
-from gala_mpi.control.policy_view import policy_view
-from gala_mpi.control.rate_limit import limit_lines
+from gala_mpi.control.policy_view import limit_lines, policy_view
 from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.transitions import Transcriber
+from gala_mpi.envs.steps import Transcriber
 from gala_mpi.errors import ConfigError
-from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.datasets.description import Spaces
 from gala_mpi.settings import EnvironmentConfig
 
 CART = EnvironmentConfig(env="test_rate_limit:Witness", simulators=2, max_action_change=(3,), initial_action=(47,))

@@ -11,21 +11,19 @@ from gauges import Gauge
 from solver_programs import built_probe
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.envs.conditions import compare_spaces, condition_lines
-from gala_mpi.envs.instance import Site, current_instance
-from gala_mpi.envs.kinds.registry import kind_of
-from gala_mpi.envs.making import make_one, make_simulators
-from gala_mpi.envs.seeding import seed_at_start
+from gala_mpi.envs.instance import SimulatorPlacement, current_instance, seed_at_start
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.making import compare_spaces, condition_lines, make_one, make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.protocol import PlayOptions, prepare
-from gala_mpi.plants.wiring import load_task
-from gala_mpi.runs.comparable import environment_of
-from gala_mpi.runs.datasets.origin import Origin
+from gala_mpi.evaluation.job import ProtocolOptions, prepare
+from gala_mpi.plants.task import load_task
+from gala_mpi.runs.datasets.description import Origin
 from gala_mpi.runs.resume import check_changes
+from gala_mpi.runs.stored_settings import environment_key
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.settings.conditions import Condition
-from gala_mpi.train.evaluation.verdict import is_like_eval
-from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.settings.env_kwargs import Condition
+from gala_mpi.train.configure import read_settings
+from gala_mpi.train.verdict import is_like_eval
 
 THREE = ("nominal", "rich:bonus=10", "poor:bonus=-10", "poor:swing=2")
 GAUGE = EnvironmentConfig(env="gauges:Gauge", simulators=4, condition=THREE, unseen_condition=("odd:bonus=7",))
@@ -42,7 +40,7 @@ random."tank.level_start" = [40, 41]
 
 
 def first_step(config, **site):
-    with closing(make_simulators(config, 1, site=Site(**site))) as simulators:
+    with closing(make_simulators(config, 1, site=SimulatorPlacement(**site))) as simulators:
         simulators.reset(1)
         return simulators.take(np.zeros((simulators.count, 1)))
 
@@ -63,7 +61,7 @@ def test_a_solver_gets_its_condition_as_arguments(once, tmp_path):
     script = f'echo "$@" > {{folder}}/arguments; exec {built_probe(once)}'
     command = shlex.join(["sh", "-c", script, "solver"])
     config = EnvironmentConfig(env_command=command, simulators=2, condition=("nominal", "fast:re=200"))
-    make_simulators(config, 1, site=Site(root=tmp_path)).close()
+    make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path)).close()
     assert [path.read_text() for path in sorted(tmp_path.glob("simulators/*/arguments"))] == ["\n", "re=200\n"]
 
 
@@ -120,7 +118,7 @@ def test_spaces_are_compared_in_the_place_and_with_the_draws_of_the_first_simula
 
 
 def test_eval_warns_of_an_argument_that_a_condition_replaces(caplog):
-    prepare(PlayOptions(env="gauges:Gauge", baseline=("zero",), env_kwargs=("bonus=1", "limit=9"), condition=THREE))
+    prepare(ProtocolOptions(env="gauges:Gauge", baseline=("zero",), env_kwargs=("bonus=1", "limit=9"), condition=THREE))
     (message,) = caplog.messages
     assert "bonus is set by the condition rich and poor" in message
 
@@ -130,7 +128,7 @@ def test_a_resume_and_stored_transitions_notice_other_conditions_of_training(tmp
     other = TrainConfig(environment=replace(GAUGE, condition=THREE[:2]))
     assert "best checkpoint is chosen anew" in check_changes(before, other, tmp_path)[-1]
     assert len(check_changes(before, TrainConfig(environment=replace(GAUGE, unseen_condition=())), tmp_path)) == 1
-    differences = Origin.of(other.environment).differences(Origin.read(environment_of(before.as_dict())))
+    differences = Origin.of(other.environment).differences(Origin.read(environment_key(before.as_dict())))
     assert list(differences) == [f"--condition poor:{key} is given only there" for key in ("bonus", "swing")]
 
 
@@ -146,7 +144,7 @@ def test_a_task_files_conditions_go_over_its_keys(task):
     chosen = replace(config, condition=("flood", "low:parameters.outflow=1", "nominal"))
     flood, low, nominal = first_step(chosen).observations[:, 0]
     assert (40 < flood < 41, low, 1 < nominal < 2) == (True, 3, True)
-    assert [one.name for one in kind_of(chosen).conditions() if one.unseen] == ["high"]
+    assert [one.name for one in find_kind(chosen).conditions() if one.unseen] == ["high"]
 
 
 def test_a_conditions_series_is_not_evaluated_on_the_files_held_out_part(task):
@@ -160,8 +158,8 @@ def test_a_conditions_series_is_not_evaluated_on_the_files_held_out_part(task):
 def test_a_reward_formula_is_known_only_if_its_constants_are_the_same_in_all_conditions(task):
     tail = "[set_points]\ngoal = 1\n[conditions.nominal]\n[conditions.other]\nset_points.goal = 2"
     config = EnvironmentConfig(env=str(task(tail=tail, reward='"-abs(level - goal)"').file.path))
-    assert kind_of(config).describe().known_reward.term is None
-    assert kind_of(replace(config, condition=("other",))).describe().known_reward.term is not None
+    assert find_kind(config).describe().known_reward.term is None
+    assert find_kind(replace(config, condition=("other",))).describe().known_reward.term is not None
 
 
 @pytest.mark.parametrize(
@@ -189,7 +187,7 @@ def test_bad_conditions_of_a_task_file_are_refused(task, tmp_path, tail, given, 
 
 def test_a_run_stores_its_tasks_conditions_and_only_unseen_ones_may_change(task, tmp_path):
     config = EnvironmentConfig(env=str(task(tail=SEASONS).file.path))
-    kind = kind_of(config)
+    kind = find_kind(config)
     kind.stored_in(tmp_path).write()
 
     def trained_in():

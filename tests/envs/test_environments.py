@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from scripted import ScriptedEnv, vector
 from scripted_episodes import LIVES, MODES, NEXT, SAME, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import Episode, RankSimulators, Step
 from gala_mpi.envs.making import check_environment, make_simulators
-from gala_mpi.envs.rows import LearningRules
+from gala_mpi.envs.simulators import Episode, RankSimulators, Step
+from gala_mpi.envs.vector import LearningRules
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError

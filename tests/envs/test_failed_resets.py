@@ -10,9 +10,9 @@ import pytest
 from gymnasium.spaces import Box
 from solver_programs import compile_probe
 
-from gala_mpi.envs.instance import Site, current_instance
+from gala_mpi.envs.instance import SimulatorPlacement, current_instance
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.transitions import Transcriber, transition_type
+from gala_mpi.envs.steps import Transcriber, transition_type
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
@@ -65,7 +65,7 @@ class Brittle(gymnasium.Env):
 def after_two_steps(root, **settings):
     """Yields three simulators, once it has checked what their second step gave, and the trajectories that it stored."""
     config = EnvironmentConfig(simulators=3, **{"max_env_restarts": 0} | settings)
-    with contextlib.closing(make_simulators(config, 3, site=Site(root=root))) as simulators:
+    with contextlib.closing(make_simulators(config, 3, site=SimulatorPlacement(root=root))) as simulators:
         simulators.transcriber = Transcriber(transition_type(simulators.observations, simulators.actions), 3)
         simulators.reset(0)
         step_all(simulators)

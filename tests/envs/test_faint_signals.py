@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 
-from gala_mpi.envs.checks.faint_signals import STEPS, PolicySignals
-from gala_mpi.envs.checks.scales import watch_signals
+from gala_mpi.envs.checks import STEPS, PolicySignals
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.scales import watch_signals
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 from gala_mpi.user_code import provide, withdraw
 

@@ -15,12 +15,11 @@ from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.envs.kinds import registry
 from gala_mpi.envs.kinds.kind import EnvInfo
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.resolve import resolve
+from gala_mpi.train.configure import read_settings, resolve
 
 EXAMPLE = "room_kind:RoomKind"
 PROGRAM = f"""
@@ -117,7 +116,7 @@ def test_the_contract_covers_all_kinds():
 
 @pytest.mark.parametrize(("env", "name"), [("PongNoFrameskip-v4", "Gymnasium"), ("ale_py:ALE/Pong-v5", "Atari")])
 def test_other_spellings_of_a_game_have_their_kind(env, name):
-    assert type(kind_of(EnvironmentConfig(env))).__name__ == name
+    assert type(find_kind(EnvironmentConfig(env))).__name__ == name
 
 
 def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_path):
@@ -138,7 +137,7 @@ def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_p
 def test_the_defaults_of_a_kind_yield_to_the_run_that_gives_its_policy(room, tmp_path, monkeypatch):
     trained = tmp_path / "trained"
     config = read_settings({"env": room, "hidden": (8,)}, 1).settings.config
-    monkeypatch.setattr("gala_mpi.train.settings.resolve.trained_config", lambda *_: config)
+    monkeypatch.setattr("gala_mpi.train.configure.trained_config", lambda *_: config)
     monkeypatch.setattr(RoomKind, "default_settings", lambda self: {"hidden": (4,)})
     assert resolve({"env": room}).settings.values["hidden"] == (4,)
     assert resolve({"env": room, "init_from": trained}).settings.values["hidden"] == (8,)

@@ -11,13 +11,13 @@ from gala_mpi.envs.kinds.kind import Kind
 
 PACKAGE = Path(gala_mpi.__file__).parent
 INSIDE = ("envs/kinds/", "envs/atari/", "envs/solvers/", "plants/")
-INTERFACE = {"gala_mpi.envs.kinds.kind", "gala_mpi.envs.kinds.registry", "gala_mpi.envs.kinds.wrapping"}
+INTERFACE = {"gala_mpi.envs.kinds.kind", "gala_mpi.envs.kinds.registry"}
 EXEMPT = {
     "__init__.py": "offers beside_solvers",
     "cli/inspect.py": "drafts the task file of a plant, before there is an environment",
-    "cli/solvers.py": "joins the ranks of an MPI solver, before any setting is read",
+    "cli/job.py": "joins the ranks of an MPI solver, before any setting is read",
     "settings/environment.py": "declares the settings of all kinds, and their spellings",
-    "runs/comparable.py": "is a stored format, which the analysis reads without simulators",
+    "runs/stored_settings.py": "is a stored format, which the analysis reads without simulators",
 }
 KIND_WORDS = "atari|ale|minatar|solver|pettingzoo|gymnasium|mpi_group|fmu|openfoam"
 # Names such as is_solver, of_atari or uses_mpi_solver.
@@ -56,7 +56,7 @@ def _asks(node):
         return False
     function = ast.unparse(node.func)
     if function in ("isinstance", "type"):
-        return "kind_of(" in ast.unparse(node.args[0])
+        return "find_kind(" in ast.unparse(node.args[0])
     return function.endswith(".claims") or (function.endswith(("startswith", "endswith")) and _names_a_kind(node.args))
 
 
@@ -85,14 +85,14 @@ def test_the_interface_has_no_member_for_one_kind():
     "source",
     [
         "from gala_mpi.envs.kinds.atari import Atari",
-        "from gala_mpi.envs.solvers.solver_protocol import SOLVER",
+        "from gala_mpi.envs.solvers.protocol import SOLVER",
         "from gala_mpi.envs import solvers",
         "config.env == 'solver'",
         "config.env in (None, 'solver')",
         "config.env.startswith(('ALE/', 'Other/'))",
         "def warn(of_solver): pass",
         "is_mpi_solver = config.env_command is None",
-        "type(kind_of(config)).__name__",
+        "type(find_kind(config)).__name__",
         "kind.claims(config)",
     ],
 )

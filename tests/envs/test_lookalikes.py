@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from gymnasium.spaces import Box
 
-from gala_mpi.envs.checks.scales import action_warnings
+from gala_mpi.envs.scales import action_warnings
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.keywords import value_of
+from gala_mpi.settings.env_kwargs import value_of
 
 
 @pytest.mark.parametrize("text", ["1_1", "2024_01_05", "00", "0x1F", "4j", "[a-z]+", "{id}.xml"])

@@ -12,8 +12,8 @@ from gymnasium import spaces, wrappers
 from gala_mpi import ConfigError, Signal, Signals, UsageError
 from gala_mpi.control.stages import Correction
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.wrapper_chain import Chain
-from gala_mpi.runs.signals import SIGNALS_FILE, compare_signals, read_signals, write_signals
+from gala_mpi.envs.wrappers import WrapperInfo
+from gala_mpi.runs.json_files import SIGNALS_FILE, compare_signals, read_signals, write_signals
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import provide, withdraw
 
@@ -87,14 +87,14 @@ class DeclaredRepeat(Repeat):
     ],
 )
 def test_a_wrapper_drops_what_it_may_have_changed(wrap, left):
-    assert Chain.of(wrap(Drum())).signals == left
+    assert WrapperInfo.of(wrap(Drum())).signals == left
 
 
 def test_an_environments_own_property_of_that_name_is_not_run():
     class Crossing(Drum):
         signals = property(lambda self: 1 / 0)
 
-    assert Chain.of(Crossing()).signals == Signals()
+    assert WrapperInfo.of(Crossing()).signals == Signals()
 
 
 def test_the_file_holds_any_text_and_goes_when_nothing_is_declared(tmp_path):

@@ -16,27 +16,26 @@ from pitfall_settings import read_settings
 from torch import nn
 
 from gala_mpi.cli.train import parse
-from gala_mpi.envs.atari.ids import preprocessing_settings
-from gala_mpi.envs.checks.scales import scale_warnings
-from gala_mpi.envs.layout import adopt, layout_of
+from gala_mpi.envs.kinds.atari import preprocessing_settings
+from gala_mpi.envs.layout import adopt, read_layout
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.pictures import Camera, as_bytes
+from gala_mpi.envs.scales import scale_warnings
+from gala_mpi.envs.simulators import Camera, as_bytes
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.wrapper_chain import Chain
+from gala_mpi.envs.wrappers import WrapperInfo
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.episodes import laid_out
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import find
-from gala_mpi.learning.policies.network_checks import flaw_of
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
+from gala_mpi.learning.policies.normalisation import NormalisedInputs, Normaliser
+from gala_mpi.learning.policies.user_module import find_flaw
+from gala_mpi.runs.json_files import read_spaces
 from gala_mpi.runs.run_folder import RunInfo
-from gala_mpi.runs.spaces_file import read_spaces
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, RunConfig, TrainConfig
-from gala_mpi.settings.keywords import keyword
-from gala_mpi.settings.limits import check_limits
-from gala_mpi.train.assembly.suitability import checked_network, match_simulators
+from gala_mpi.settings.config import check_limits
+from gala_mpi.settings.env_kwargs import keyword
+from gala_mpi.train.simulators import checked_network, match_simulators
 
 WRAPPERS = ("pitfalls:unchanged", "pitfalls:also_unchanged")
 CODE = ["--env", "pitfalls:Sensors", "--wrapper", WRAPPERS[0], "--wrapper", WRAPPERS[1]]
@@ -132,7 +131,7 @@ def test_workers_agree_on_the_order_and_render(tmp_path):
 def test_another_order_below_a_flattening_wrapper_is_refused():
     one, other = (config_of("Sensors", f"keys={keys}", wrapper=FLATTEN) for keys in ("ab", "ba"))
     with pytest.raises(ConfigError, match="fixed key order"):
-        adopt(make_simulators(one, 1), one, layout_of(make_simulators(other, 1), other), "the run")
+        adopt(make_simulators(one, 1), one, read_layout(make_simulators(other, 1), other), "the run")
 
 
 @pytest.mark.parametrize(
@@ -172,7 +171,7 @@ def test_inputs_that_are_too_small_get_a_warning_whose_remedy_works():
     tiles, codes = Observations.of(spaces.Box(0, 255, (7, 7, 3), np.uint8)), np.full((1, 7, 7, 3), 8, np.uint8)
     assert "--image-scale 8" in next(scale_warnings(config, tiles, codes))
     assert not list(scale_warnings(config, tiles, 20 * codes))
-    policy = make_policy(PolicyConfig(image_scale=8), tiles, Actions.of(spaces.Discrete(2)), drawn_by(0))
+    policy = make_policy(PolicyConfig(image_scale=8), tiles, Actions.of(spaces.Discrete(2)), parameter_generator(0))
     assert (policy.inputs.of(torch.from_numpy(codes)) == 1).all()
     free = Observations.of(spaces.Box(-np.inf, np.inf, (2,)))
     assert "--normalise-observations" in next(scale_warnings(config, free, np.float32([[1e-8, 0]])))
@@ -189,9 +188,9 @@ def test_running_statistics_are_found_anywhere_in_the_chain(tmp_path, caplog):
     frozen, own = wrappers.NormalizeObservation(pitfalls.Probe()), gymnasium.Wrapper(pitfalls.Probe())
     frozen.update_running_mean = False
     own.obs_mean = own.obs_var = 1.0
-    assert not Chain.of(frozen).lost_statistics and not Chain.of(own).lost_statistics
+    assert not WrapperInfo.of(frozen).lost_statistics and not WrapperInfo.of(own).lost_statistics
     own.count = 0
-    assert "seems to keep" in Chain.of(own).lost_statistics
+    assert "seems to keep" in WrapperInfo.of(own).lost_statistics
 
 
 @pytest.mark.extended
@@ -230,7 +229,7 @@ class Body(nn.Module):
     ],
 )
 def test_a_network_must_be_a_function_of_one_observation(then, said):
-    flaw = flaw_of(body := Body(then), (3,))
+    flaw = find_flaw(body := Body(then), (3,))
     assert said in flaw and bool(flaw) == bool(said) and body.training
 
 
@@ -241,7 +240,7 @@ def batch_norm(space):
 def test_a_flawed_network_is_refused_unless_its_run_exists(tmp_path, caplog):
     config = TrainConfig(policy=PolicyConfig(network="test_pitfalls:batch_norm"))
     task = Observations.of(spaces.Box(0, 1, (3,))), Actions.of(spaces.Discrete(2))
-    policy = make_policy(config.policy, *task, drawn_by(0))
+    policy = make_policy(config.policy, *task, parameter_generator(0))
     with pytest.raises(ConfigError, match="use LayerNorm"):
         checked_network(config, policy, 0)
     checked_network(replace(config, run=RunConfig(resume=tmp_path)), policy, 0)

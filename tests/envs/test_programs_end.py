@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 from solver_programs import assert_all_ended, built_probe, noted
 
-from gala_mpi.envs.instance import Site
-from gala_mpi.envs.layout import layout_of
+from gala_mpi.envs.instance import SimulatorPlacement
+from gala_mpi.envs.layout import read_layout
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import descendants
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
-from gala_mpi.train.evaluation.process import ChildEvaluator
+from gala_mpi.train.episode_runners import ChildRunner
 from gala_mpi.user_code import SimulatorError
 
 MPIRUN = Path(sys.executable).with_name("mpiexec.hydra")
@@ -25,11 +25,11 @@ SPAWNING = {"env": "spawning:Spawning", "env_kwargs": (f"mpirun={MPIRUN}",) if M
 RANK = """
 import pathlib, subprocess, sys
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.envs.making import Site, make_simulators
+from gala_mpi.envs.making import SimulatorPlacement, make_simulators
 def own_program():
     return subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL).pid
 earlier = own_program()
-simulators = make_simulators(EnvironmentConfig(simulators=1, **{settings!r}), 1, site=Site(root=pathlib.Path.cwd()))
+simulators = make_simulators(EnvironmentConfig(simulators=1, **{settings!r}), 1, site=SimulatorPlacement(root=pathlib.Path.cwd()))
 simulators.reset(0)
 print(earlier, own_program() if {with_callback} else earlier, flush=True)
 sys.stdin.read()
@@ -83,7 +83,9 @@ def test_a_killed_rank_takes_along_what_has_left_its_solvers_group(tmp_path, onc
 
 
 def test_a_closed_solver_takes_along_what_has_left_its_group(tmp_path, once):
-    make_simulators(EnvironmentConfig(simulators=1, **detaching_solver(once)), 1, site=Site(root=tmp_path)).close()
+    make_simulators(
+        EnvironmentConfig(simulators=1, **detaching_solver(once)), 1, site=SimulatorPlacement(root=tmp_path)
+    ).close()
     assert_all_ended(tmp_path)
 
 
@@ -107,7 +109,7 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
 @pytest.mark.parametrize("kwargs", [SPAWNING["env_kwargs"], ("bare=True",)], ids=["marked", "bare"])
 def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwargs):
     config = EnvironmentConfig(SPAWNING["env"], env_kwargs=kwargs, simulators=1, workers=1, max_env_restarts=0)
-    with contextlib.closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
+    with contextlib.closing(make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path))) as simulators:
         simulators.reset(0)
         os.kill(noted(tmp_path, "host")[0][0], signal.SIGKILL)
         with pytest.raises(SimulatorError, match="ended by SIGKILL"):
@@ -119,9 +121,11 @@ def test_a_killed_worker_takes_its_programs_along_without_restarts(tmp_path, kwa
 def test_a_killed_evaluation_process_takes_its_programs_along(tmp_path):
     environment = EnvironmentConfig(SPAWNING["env"], env_kwargs=("eager=True",), simulators=1, max_episode_steps=2)
     with contextlib.closing(make_simulators(EnvironmentConfig(SPAWNING["env"], simulators=1), 1)) as simulators:
-        layout = layout_of(simulators, environment)
+        layout = read_layout(simulators, environment)
     config = TrainConfig(environment=environment, run=RunConfig(eval_episodes=1))
-    with contextlib.closing(ChildEvaluator(config, Site(root=tmp_path, evaluation=True), layout)) as evaluator:
+    with contextlib.closing(
+        ChildRunner(config, SimulatorPlacement(root=tmp_path, evaluation=True), layout)
+    ) as evaluator:
         assert noted(tmp_path, "host")
         evaluator._child.tree.process.kill()
         with pytest.raises(SimulatorError, match="evaluation: the worker has ended"):

@@ -16,19 +16,19 @@ from ended_programs import assert_ended
 from fragile import Fragile
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 
-from gala_mpi.envs import restarts
-from gala_mpi.envs.environments import RankSimulators
-from gala_mpi.envs.instance import Instance, Site, current_instance
+from gala_mpi.envs import supervisor as restarts
+from gala_mpi.envs.instance import Instance, SimulatorPlacement, current_instance
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.policies.normalisation import moments_of, normalised
+from gala_mpi.learning.on_policy import compute_returns
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
+from gala_mpi.learning.policies.normalisation import normalised, shared_moments
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
+from gala_mpi.settings.env_kwargs import keyword
 from gala_mpi.settings.files import read_config
-from gala_mpi.settings.keywords import keyword
 from gala_mpi.user_code import EndedProgramError, SimulatorError, provide, user_code, withdraw
 
 KEYS = ("flow.drag", "early", "text")
@@ -75,7 +75,7 @@ def test_every_failure_rebuilds_its_simulator_alone(settings):
 
 @pytest.mark.extended
 def test_a_lost_worker_is_replaced_and_leaves_no_process(tmp_path):
-    simulators = fragile("die", "make", "hang", workers=2, site=Site(root=tmp_path))
+    simulators = fragile("die", "make", "hang", workers=2, site=SimulatorPlacement(root=tmp_path))
     (env,) = simulators.groups
     steps = play(simulators, 5)
     # Only the step that hangs has a short deadline.
@@ -94,10 +94,10 @@ def test_no_program_outlives_its_worker_or_a_killed_rank(tmp_path):
     code = f"""
 import os, pathlib, numpy
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.envs.making import Site, make_simulators
+from gala_mpi.envs.making import SimulatorPlacement, make_simulators
 config = EnvironmentConfig("fragile:Fragile", env_kwargs=("faults=['orphan','die']",),
     simulators=1, workers=1, max_env_restarts=1)
-simulators = make_simulators(config, 1, site=Site(1, root=pathlib.Path({str(tmp_path)!r})))
+simulators = make_simulators(config, 1, site=SimulatorPlacement(1, root=pathlib.Path({str(tmp_path)!r})))
 simulators.reset(0)
 for _ in range(3):
     simulators.step(numpy.zeros((1, 1), int))
@@ -174,38 +174,38 @@ def test_what_no_restart_helps_ends_the_run(monkeypatch):
 @pytest.mark.parametrize("core", ["none", "gru"])
 def test_the_return_before_a_broken_step_is_that_of_a_truncated_episode(core):
     simulators = fragile("nan")
-    policy = make_policy(PolicyConfig(core=core), simulators.observations, simulators.actions, drawn_by(1))
+    policy = make_policy(PolicyConfig(core=core), simulators.observations, simulators.actions, parameter_generator(1))
     rollout = Collector(simulators, policy, 5, 1, torch.Generator(), several=True).collect()
     values = rollout.values.detach()
     assert rollout.valid[:, 1].tolist() == [True, True, False, True, True]
     for trace in (1.0, 0.5):
-        assert float(returns_of(rollout, 0.5, trace, values)[1, 1]) == pytest.approx(1 + 0.5 * float(values[2, 1]))
+        assert float(compute_returns(rollout, 0.5, trace, values)[1, 1]) == pytest.approx(1 + 0.5 * float(values[2, 1]))
 
 
 def test_a_broken_step_stays_out_of_the_running_statistics():
     simulators = normalised(fragile("reward"), LearnerConfig(normalise_rewards=True, gamma=0))
     play(simulators, 4)
-    assert moments_of(simulators)[:, 0] == pytest.approx([11, 1, 0])
+    assert shared_moments(simulators)[:, 0] == pytest.approx([11, 1, 0])
 
 
 def test_placeholders_give_each_instance_its_own_values(tmp_path):
     root = tmp_path / 'a "b\\ {index}'
     given = "port={index+5000}", 'case={"out":["{folder}/x"],"seed":{seed}}', "name=n{index}-{{seed}}", "to={folder}"
-    simulators = fragile(env_kwargs=given, site=Site(6, 100, root), simulator_groups=3)
+    simulators = fragile(env_kwargs=given, site=SimulatorPlacement(6, 100, root), simulator_groups=3)
     folder = root / "simulators" / "00008"
     expected = {"port": 5008, "case": {"out": [f"{folder}/x"], "seed": 102}, "name": "n8-{seed}", "to": str(folder)}
     assert simulators.groups[2].envs[0].given == expected
     simulators.close()
     assert folder.is_dir()
-    assert len({Site().instance(number, life).seed for number in range(9) for life in range(9)}) == 81
+    assert len({SimulatorPlacement().instance(number, life).seed for number in range(9) for life in range(9)}) == 81
     table = read_config('[environment.env_kwargs]\nport = "{index+1}"\nname = "n{index}"', "preset", "p").environment
     assert dict(keyword(text, Instance(4)) for text in table.env_kwargs) == {"port": 5, "name": "n4"}
 
 
 def test_folders_are_made_on_demand_and_temporary_without_a_run(tmp_path):
-    fragile(site=Site(root=tmp_path)).close()
+    fragile(site=SimulatorPlacement(root=tmp_path)).close()
     assert not list(tmp_path.iterdir())
-    simulators = fragile(env_kwargs=("to={folder}",), site=Site(3, evaluation=True))
+    simulators = fragile(env_kwargs=("to={folder}",), site=SimulatorPlacement(3, evaluation=True))
     folder = Path(simulators.groups[0].envs[0].given["to"])
     assert folder.is_dir() and folder.name == "eval-00003"
     simulators.close()

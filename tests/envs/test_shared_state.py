@@ -11,7 +11,7 @@ import pytest
 from gymnasium.spaces import Box, Discrete
 
 import gala_mpi
-from gala_mpi.envs.instance import Site
+from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import provide, withdraw
@@ -148,11 +148,13 @@ def test_noise_is_no_shared_state_and_the_trial_is_short(noise):
 def test_neither_the_trial_nor_the_search_for_masks_changes_a_bit(name, noise):
     found = []
     for options in ({"isolated": False}, {"find_masks": True}):
-        with made(name, f"noise={noise}", options={"stream": (3, 0), "site": Site(seed=7), **options}) as simulators:
+        with made(
+            name, f"noise={noise}", options={"stream": (3, 0), "site": SimulatorPlacement(seed=7), **options}
+        ) as simulators:
             found.append(observations(simulators))
     assert (found[0] == found[1]).all()
 
 
 def test_the_trial_leaves_no_files(tmp_path):
-    with made("OneFile", "folder={folder}", options={"site": Site(root=tmp_path)}) as simulators:
+    with made("OneFile", "folder={folder}", options={"site": SimulatorPlacement(root=tmp_path)}) as simulators:
         assert not simulators.isolated and not list(tmp_path.rglob("*.npy"))

@@ -11,10 +11,10 @@ from policies import mlp
 from scripted import vector
 from scripted_episodes import TERMINATES
 
-from gala_mpi.envs import simulator_state
-from gala_mpi.envs.environments import RankSimulators, Step
+from gala_mpi.envs import serial_vector as simulator_state
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.simulators import RankSimulators, Step
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig
 

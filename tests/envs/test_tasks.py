@@ -12,10 +12,10 @@ import pytest
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from same_steps import ODD, assert_same, play
 
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import check_environment, make_one, make_simulators
 from gala_mpi.envs.own_vector import OwnVectorEnv
-from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.serial_vector import SerialVectorEnv
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
@@ -184,4 +184,4 @@ def test_minatar_gets_a_time_limit_and_its_rules_are_those_that_are_told() -> No
     check_environment(config)
     env: Any = make_one(config)
     played_by = {"truncated_after": env.spec.max_episode_steps, "sticky_actions": env.unwrapped.game.sticky_action_prob}
-    assert dict(kind_of(config).describe().rules) == played_by == {"truncated_after": 10_000, "sticky_actions": 0.1}
+    assert dict(find_kind(config).describe().rules) == played_by == {"truncated_after": 10_000, "sticky_actions": 0.1}

@@ -5,12 +5,12 @@ import pytest
 import torch
 from mpe2 import simple_spread_v4
 
-from gala_mpi.envs.environments import Episode
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.simulators import Episode
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
-from gala_mpi.learning.policies.normalisation import moments_of, normalised
+from gala_mpi.learning.on_policy import compute_returns
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
+from gala_mpi.learning.policies.normalisation import normalised, shared_moments
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.user_code import SimulatorError
@@ -58,17 +58,17 @@ def test_a_limit_or_a_restart_truncates_those_present():
 def test_absent_agents_stay_out_of_the_running_statistics():
     simulators = normalised(shifts(), LearnerConfig(normalise_observations=True, normalise_rewards=True, gamma=0))
     play(simulators, 3)
-    counts, means, _ = moments_of(simulators)
+    counts, means, _ = shared_moments(simulators)
     assert counts.tolist() == [16, 16, 12] and means == pytest.approx([14 / 8, 1.5, 11 / 6])
 
 
 def test_memory_and_returns_belong_to_one_stay_of_an_agent():
     # The environment asserts that each agent takes the one action that its mask allows.
     simulators = shifts(action_masks=True, simulator_groups=2)
-    policy = make_policy(PolicyConfig(core="gru"), simulators.observations, simulators.actions, drawn_by(1))
+    policy = make_policy(PolicyConfig(core="gru"), simulators.observations, simulators.actions, parameter_generator(1))
     collector = Collector(simulators, policy, 4, 1, torch.Generator(), several=True)
     rollout = collector.collect()
-    returns = returns_of(rollout, 1.0, 1.0, rollout.values.detach())
+    returns = compute_returns(rollout, 1.0, 1.0, rollout.values.detach())
     assert returns[:, 4].tolist() == [4, 3, 2, 1] and returns[[0, 3], 5].tolist() == [2, 2]
     assert float(returns[1, 6]) == pytest.approx(6 + float(rollout.truncated_values[2, 6]))
     remembers = collector.transitions(0, 4).states[:4, 4:7].any(-1)

@@ -14,11 +14,10 @@ from masked_tasks import Strict, team
 from several import train_all
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.masks import Masked
+from gala_mpi.envs.spaces import Masked
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.evaluation import evaluate
-from gala_mpi.evaluation.trained import load_policy
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.evaluation.api import evaluate, load_policy
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 from gala_mpi.user_code import SimulatorError
@@ -64,8 +63,8 @@ def test_a_run_stores_whether_it_uses_masks(runs, name, stored):
 def test_loss_and_entropy_are_those_of_the_allowed_actions(core, several):
     """Two of each component are allowed, and a new policy is almost uniform."""
     simulators = simulators_of("choices=[3,4]")
-    policy = make_policy(PolicyConfig(core=core), simulators.observations, simulators.actions, drawn_by(0))
-    collector = Collector(simulators, policy, 12, 0, drawn_by(1), several=several)
+    policy = make_policy(PolicyConfig(core=core), simulators.observations, simulators.actions, parameter_generator(0))
+    collector = Collector(simulators, policy, 12, 0, parameter_generator(1), several=several)
     log_probs, _, entropies = collector.collect().evaluate()
     acting = [-collector.transitions(0, 12).log_probs] if several else []
     for found in (-log_probs, entropies, *acting):

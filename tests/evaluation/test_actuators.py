@@ -10,9 +10,9 @@ from gymnasium.spaces import Box
 import gala_mpi
 from gala_mpi import Signal, Signals
 from gala_mpi.envs.spaces import Actions
-from gala_mpi.evaluation.eval import report
-from gala_mpi.evaluation.measurements import ActuatorStatistics, summarise_actuators
-from gala_mpi.evaluation.protocol import PlayOptions, prepare
+from gala_mpi.evaluation import eval_report as report
+from gala_mpi.evaluation.episodes import ActuatorStatistics, summarise_actuators
+from gala_mpi.evaluation.job import ProtocolOptions, prepare
 
 
 class Counter(gymnasium.Env):
@@ -41,7 +41,7 @@ def test_each_player_has_its_own_totals_which_no_reset_adds_to():
         ("force [N]", 5, 3, 0),
     ]
     assert [(one.travel, one.at_bound) for one in zero.actuators] == [(0, 1), (0, 0)]
-    job = prepare(PlayOptions(env="Pendulum-v1", baseline=("1", "zero")))
+    job = prepare(ProtocolOptions(env="Pendulum-v1", baseline=("1", "zero")))
     rows = [line.split() for line in report.as_text(job, [found, zero], None, None).splitlines()]
     assert ["valve", "[%]", *found.policy.split(), "130.0", "70.0", "50", "%"] in rows
     stored = json.loads(report.as_json(job, [found, zero]))["baselines"][0]["actuators"]
@@ -50,7 +50,7 @@ def test_each_player_has_its_own_totals_which_no_reset_adds_to():
 
 def test_discrete_actions_have_none():
     found = gala_mpi.evaluate(None, "CartPole-v1", episodes=1, baseline="random")
-    job = prepare(PlayOptions(env="CartPole-v1", baseline=("random",)))
+    job = prepare(ProtocolOptions(env="CartPole-v1", baseline=("random",)))
     assert found.actuators == [] and "actuator" not in report.as_text(job, [found], None, None)
 
 

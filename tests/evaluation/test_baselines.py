@@ -14,23 +14,22 @@ import pytest
 from commands import run_eval
 from conftest import ROOT, SUPPORT
 from learned import learned_run
-from played_by_ranks import played_by_ranks
+from run_by_ranks import run_by_ranks
 from scipy import stats
 
 import gala_mpi
 from gala_mpi.cli import main as cli
-from gala_mpi.control.baselines import make_baseline
+from gala_mpi.control.controllers import make_baseline
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.transitions import Transcriber, transition_type
+from gala_mpi.envs.steps import Transcriber, transition_type
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.episodes import PlayedEpisode, Round, rounds, seeds
-from gala_mpi.evaluation.estimates import difference
-from gala_mpi.evaluation.eval.command import EvalOptions
+from gala_mpi.evaluation.episodes import EvaluatedEpisode, Round, rounds, seeds
+from gala_mpi.evaluation.eval_command import EvalOptions
 from gala_mpi.evaluation.evaluator import CaseResult
-from gala_mpi.evaluation.protocol import prepare
-from gala_mpi.evaluation.results import caveats, store_comparison, summarise
-from gala_mpi.runs import comparisons
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.evaluation.job import prepare
+from gala_mpi.evaluation.results import caveats, difference, store_comparison, summarise
+from gala_mpi.runs import evaluations as comparisons
+from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.settings import EnvironmentConfig
 
 TANK = ("--env", "ledgers:Tank")
@@ -41,7 +40,7 @@ def rows_of(name):
 
 
 def stored(run):
-    return comparisons.read_comparisons(run, run_id_of(run))
+    return comparisons.read_comparisons(run, read_run_id(run))
 
 
 def play(controller, simulators, numbers, records=False):
@@ -273,7 +272,8 @@ def test_what_cannot_be_played_is_one_line(evaluate, args, setting):
 def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawed, run):
     job = prepare(EvalOptions(run, baseline=("random",)))
     games = [
-        [PlayedEpisode(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)] for starts in (own, other)
+        [EvaluatedEpisode(n, n, 1, False, start=one.encode()) for n, one in enumerate(starts)]
+        for starts in (own, other)
     ]
     store_comparison(job, summarise(job, [CaseResult(dict(enumerate(games)))]))
     assert [bool(one.changes) for one in stored(run)] == [flawed]
@@ -283,7 +283,7 @@ def test_the_report_is_told_of_a_comparison_between_two_starts(own, other, flawe
 @pytest.mark.parametrize("size", [1, 3, 6])
 def test_a_simulator_that_ignores_its_seeds_is_paired_and_its_repeats_count_once(env, size):
     job = prepare(EvalOptions(env=f"ledgers:{env}", episodes=6, simulators=2, baseline=("1", "2")))
-    first, second = summarise(job, played_by_ranks(job, size))
+    first, second = summarise(job, run_by_ranks(job, size))
     assert [2 * value for value in first.returns] == second.returns
     assert not list(caveats(job, first))
     assert env != "Stubborn" or first.distinct_episodes == (3 if size == 1 else 1)
@@ -299,7 +299,7 @@ def test_a_callers_instance_that_ignores_its_seeds_is_warned_of(caplog):
 def test_ranks_with_few_simulators_share_the_same_episodes_evenly(simulators, size, most, run):
     def shares(simulators, size):
         options = EvalOptions(run, episodes=10, simulators=simulators, baseline=("random",), max_episode_steps=30)
-        for share in played_by_ranks(prepare(options), size):
+        for share in run_by_ranks(prepare(options), size):
             yield [(player, game.number, game.episode_return) for player, own in share.episodes.items() for game in own]
 
     (alone,), shared = shares(8, 1), list(shares(simulators, size))

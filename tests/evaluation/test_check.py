@@ -14,7 +14,8 @@ from solver_programs import beside, built_jets
 
 from gala_mpi import ConfigError, Signal, Signals, output
 from gala_mpi.cli.main import parse_options
-from gala_mpi.evaluation.check import command, trials
+from gala_mpi.evaluation import check_command as command
+from gala_mpi.evaluation import check_trials as trials
 from gala_mpi.user_code import provide, withdraw
 
 

@@ -20,15 +20,14 @@ from commands import run_export as export
 from conftest import Mpi, Once
 from learned import learned_run
 
-from gala_mpi.control.baselines import make_baseline
-from gala_mpi.envs.environments import RankSimulators
+from gala_mpi.control.controllers import make_baseline
 from gala_mpi.envs.making import check_environment, make_simulators
-from gala_mpi.envs.pictures import Camera
-from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.simulators import Camera, RankSimulators
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.episodes import Round, seeds
-from gala_mpi.evaluation.estimates import estimate
-from gala_mpi.evaluation.eval.video import LiveWindow, Video
+from gala_mpi.evaluation.results import estimate
+from gala_mpi.evaluation.video import LiveWindow, Video
 from gala_mpi.settings import EnvironmentConfig
 
 

@@ -21,11 +21,11 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.envs.kinds.kind import EnvInfo, Traits
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.runs.comparisons import read_comparisons
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.evaluations import read_comparisons
+from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.settings import EnvironmentConfig
 
 SECRET = "s3cr3t-t0ken"
@@ -99,7 +99,7 @@ def test_episodes_that_only_begin_alike_all_count(arguments):
 
 @pytest.mark.parametrize("starts", [4, 11])
 def test_starts_that_are_known_are_played_once_unless_actions_are_random(starts, evaluate, monkeypatch):
-    kind = type(kind_of(EnvironmentConfig("vessels:Vessel")))
+    kind = type(find_kind(EnvironmentConfig("vessels:Vessel")))
     monkeypatch.setattr(kind, "describe", lambda self: EnvInfo(evaluation_starts=starts))
     result = compare(starts=starts)
     assert len(result.episodes) == result.distinct_episodes == starts
@@ -187,7 +187,7 @@ def test_each_policy_keeps_its_comparison_and_the_report_judges_the_runs_own(run
     findings = find(read_run(run), "run")
     assert baselines.beats(findings).tone == "unknown"
     evaluate(run, "--episodes", 2, "--baseline", "random", "--policy", "0", "mean")
-    assert {one.policy for one in read_comparisons(run, run_id_of(run))} == {"rank 0", "rank 1", "mean of 2 ranks"}
+    assert {one.policy for one in read_comparisons(run, read_run_id(run))} == {"rank 0", "rank 1", "mean of 2 ranks"}
     assert [one.policy for one in baselines.current(find(read_run(run), "run"))] == ["mean of 2 ranks"]
 
 
@@ -213,7 +213,7 @@ def test_a_warning_without_a_baseline_reaches_the_report_until_the_run_trains_on
 def test_fewer_episodes_do_not_erase_a_comparison(run):
     for episodes, kept in (4, [4]), (1, [4, 1]), (5, [5]):
         gala_mpi.evaluate(run, baseline="random", episodes=episodes)
-        assert [one.episodes for one in read_comparisons(run, run_id_of(run))] == kept
+        assert [one.episodes for one in read_comparisons(run, read_run_id(run))] == kept
         assert [one.episodes for one in baselines.current(find(read_run(run), "run"))] == kept[:1]
 
 
@@ -222,7 +222,7 @@ def test_results_of_format_1_are_read_without_the_values_of_arguments(run, evalu
     changes = shlex.join(
         ["--env-kwargs", f"token={SECRET}", "--env-kwargs", f"words=it's {SECRET}", "--wrapper", "a:b"]
     )
-    (new,) = read_comparisons(run, run_id_of(run))
+    (new,) = read_comparisons(run, read_run_id(run))
     old = {name: value for name, value in asdict(new).items() if not name.endswith("_failures")}
     for name, fields in (
         ("baselines", {"comparisons": [old, old | {"changes": changes}]}),

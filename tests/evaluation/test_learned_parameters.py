@@ -23,8 +23,8 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import Learned, find
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.gossip.moments import merge
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.gossip.state import merge
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.runs import checkpoint
 from gala_mpi.runs.checkpoint import CheckpointFolder, encode, read
@@ -67,7 +67,7 @@ def fourier(space: spaces.Box) -> nn.Module:
 def test_a_policy_that_is_made_again_has_what_its_network_drew() -> None:
     config = TrainConfig(run=RunConfig(seed=3), policy=PolicyConfig(network="test_learned_parameters:fourier"))
     task = Observations.of(spaces.Box(-1, 1, (4,))), Actions.of(spaces.Discrete(2))
-    trained = make_policy(config.policy, *task, drawn_by(config.run.seed))
+    trained = make_policy(config.policy, *task, parameter_generator(config.run.seed))
     tensors = {name: parameter.detach().numpy() for name, parameter in trained.named_parameters()}
     again = make_again(config, *task, Learned("rank 0", 1, tensors, np.zeros((3, 0))))
     shown = torch.randn(5, 4)
@@ -85,7 +85,7 @@ def test_a_normalised_policy_keeps_its_image_scale(space):
     learner = LearnerConfig(normalise_observations=True)
     config = TrainConfig(learner=learner, policy=PolicyConfig(network="mlp", image_scale=4))
     seen, actions = Observations.of(space), Actions.of(spaces.Discrete(2))
-    trained = make_policy(config.policy, seen, actions, drawn_by(1))
+    trained = make_policy(config.policy, seen, actions, parameter_generator(1))
     raw = np.random.default_rng(1).integers(2, size=(20, *seen.shape)).astype(seen.dtype)
     normaliser = Normaliser(20, seen.shape, 0.99, observations=True, rewards=False, columns=seen.numbers)
     expected = trained(torch.from_numpy(normaliser.observe(raw)))

@@ -13,7 +13,7 @@ from shifting_target import Target
 import gala_mpi
 from gala_mpi.errors import ConfigError
 from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, encode, read
-from gala_mpi.runs.fall import FALL_FILE
+from gala_mpi.runs.json_files import FALL_FILE
 
 pytestmark = [pytest.mark.extended, pytest.mark.job]
 PROGRAM = """

@@ -11,13 +11,12 @@ import numpy as np
 import pytest
 from commands import run_eval
 from conftest import ROOT, SUPPORT
-from played_by_ranks import played_by_ranks
+from run_by_ranks import run_by_ranks
 
 import gala_mpi
-from gala_mpi.evaluation.estimates import Estimate
-from gala_mpi.evaluation.eval.command import EvalOptions
-from gala_mpi.evaluation.protocol import prepare
-from gala_mpi.evaluation.results import summarise
+from gala_mpi.evaluation.eval_command import EvalOptions
+from gala_mpi.evaluation.job import prepare
+from gala_mpi.evaluation.results import Estimate, summarise
 from gala_mpi.runs.transitions import examine, transition_files
 
 SAME = ("zero", "0.0")
@@ -28,7 +27,7 @@ UNEQUAL = "were not the same"
 def difference(env, size=1, workers=0, **given):
     job = prepare(EvalOptions(env=env, baseline=SAME, episodes=11, **given))
     job = replace(job, config=replace(job.config, environment=replace(job.config.environment, workers=workers)))
-    first, second = summarise(job, played_by_ranks(job, size))
+    first, second = summarise(job, run_by_ranks(job, size))
     assert len(first.returns) == len(second.returns) == 11 and len(set(first.returns)) > 1
     return first.differences["0.0"]
 
@@ -55,7 +54,7 @@ def test_a_constant_equals_itself(env, given, caplog):
 @pytest.mark.parametrize(("start", "players"), [("3", [1]), ("{index}", [])])
 def test_players_spread_over_ranks_unless_simulators_know_their_index(start, players):
     job = prepare(EvalOptions(env="clocks:Anonymous", env_kwargs=(f"start={start}",), baseline=SAME, episodes=1))
-    assert list(played_by_ranks(job, 2)[1].episodes) == players
+    assert list(run_by_ranks(job, 2)[1].episodes) == players
 
 
 def test_so_it_does_on_a_solver(tmp_path, caplog):

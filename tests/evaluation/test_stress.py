@@ -23,7 +23,7 @@ from gala_mpi.control.controllers import BatchController
 from gala_mpi.control.disturbances import Disturbance, Spread
 from gala_mpi.control.policy_view import DeployedController
 from gala_mpi.control.stages import Stages
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
 from gala_mpi.evaluation.cases import Tables
@@ -185,7 +185,7 @@ def test_a_rank_frees_its_simulators_before_it_waits_for_the_others(evaluate):
 
 
 @pytest.mark.parametrize(
-    "failing", ["gala_mpi.evaluation.eval.command.as_text", "gala_mpi.evaluation.cases.Tables.add_stress_test"]
+    "failing", ["gala_mpi.evaluation.eval_command.as_text", "gala_mpi.evaluation.cases.Tables.add_stress_test"]
 )
 def test_all_ranks_hear_of_a_refusal_on_rank_0(evaluate, monkeypatch, failing):
     class Listening(Alone):
@@ -211,7 +211,7 @@ def test_no_step_is_spent_on_longer_episodes_unless_a_limit_has_ended_one(evalua
 
 def test_an_atari_game_is_not_given_a_step_limit_that_it_refuses():
     with pytest.raises(ValueError, match="max-frames"):
-        kind_of(EnvironmentConfig(env="ALE/Pong-v5")).with_episodes_of(10)
+        find_kind(EnvironmentConfig(env="ALE/Pong-v5")).with_episode_steps(10)
 
 
 @pytest.mark.extended
@@ -263,6 +263,6 @@ def test_a_sensor_that_is_steady_within_an_episode_gets_noise_by_all_episodes(ev
 
 
 def test_progress_does_not_count_the_episodes_of_baselines_as_those_of_a_policy(evaluate, monkeypatch):
-    monkeypatch.setattr("gala_mpi.evaluation.eval.command.PROGRESS_EVERY_S", -1)
+    monkeypatch.setattr("gala_mpi.evaluation.eval_command.PROGRESS_EVERY_S", -1)
     said = evaluate(*QUICK, "--baseline", "1").err
     assert "2 of its 4 episodes, any baselines' included" in said and "rank 0" not in said

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageSequence
 
-from gala_mpi.evaluation.eval.video import EpisodeViewer, Video
+from gala_mpi.evaluation.video import EpisodeViewer, Video
 
 
 @pytest.mark.parametrize("name", ["game.mp4", "game.gif"])
@@ -31,7 +31,7 @@ def test_an_encoder_that_takes_no_frame_is_given_up(program, tmp_path, monkeypat
     (ffmpeg := tmp_path / "ffmpeg").write_text(f"#!/bin/sh\n{program}\n")
     ffmpeg.chmod(0o755)
     monkeypatch.setenv("IMAGEIO_FFMPEG_EXE", str(ffmpeg))
-    monkeypatch.setattr("gala_mpi.evaluation.eval.video.TIMEOUT_S", 0.5)
+    monkeypatch.setattr("gala_mpi.evaluation.video.TIMEOUT_S", 0.5)
     film = Video(tmp_path / "game.mp4", 30)
     film.show(np.zeros((1000, 1000, 3), np.uint8))
     assert film.broken and list(tmp_path.iterdir()) == [ffmpeg]

@@ -19,7 +19,7 @@ from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.evaluation.options import RunOptions, configuration
 from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.learning.policies.player import Player
+from gala_mpi.learning.policies.networks import Player
 
 PAGE = (ROOT / "docs" / "own-task.md").read_text("utf-8")
 # In place of the page's: four updates, by which the policy does not yet play well, but does not stand still either.

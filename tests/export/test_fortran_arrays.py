@@ -10,7 +10,7 @@ from solver_programs import LIBRARY, STRICT, require_fortran
 from started_solvers import started
 
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.export.fortran_module import order_notes
+from gala_mpi.export.c_source import order_notes
 from gala_mpi.user_code import SimulatorError
 
 PROGRAM = """

@@ -12,12 +12,12 @@ from solver_programs import STRICT
 
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.evaluation.api import TrainedPolicy
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.evaluation.trained import TrainedPolicy
 from gala_mpi.export.command import write_export
 from gala_mpi.export.destination import Export
 from gala_mpi.export.program import TorchProgram
-from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.learning.algorithm import algorithm_class
 from gala_mpi.settings import TrainConfig, schema
 
 pytestmark = pytest.mark.extended

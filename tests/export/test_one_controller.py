@@ -28,7 +28,7 @@ import gala_mpi
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.policies.player import Player
+from gala_mpi.learning.policies.networks import Player
 from gala_mpi.runs.run_folder import saved_config
 
 pytestmark = [pytest.mark.extended, pytest.mark.job]

@@ -9,11 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gala_mpi.gossip.flat import FlatArray
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours
-from gala_mpi.gossip.moments import merge
+from gala_mpi.gossip.state import FlatArray, merge
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.gossip.traffic import WIRES, Traffic
+from gala_mpi.gossip.traffic import WIRES, InNeighbour, InNeighbours, Traffic
 from gala_mpi.learning.policies.normalisation import RunningStatistics
 
 

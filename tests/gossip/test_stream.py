@@ -13,8 +13,8 @@ ON_RANKS = """
 import numpy as np
 from mpi4py.MPI import COMM_WORLD as comm
 from gala_mpi.gossip.stream import Circulant, Stream, message_bytes
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
-from gala_mpi.gossip.transport.mailboxes import Mailboxes
+from gala_mpi.gossip.delivery import ProgressThread
+from gala_mpi.gossip.delivery import Mailboxes
 from gala_mpi.mpi.waiting import wait_until
 
 rows, progress_thread = np.arange(comm.size * 2000).view("V160").reshape(comm.size, 100), ProgressThread(comm)

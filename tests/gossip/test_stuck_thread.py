@@ -12,7 +12,7 @@ PLANTED = """
 import time
 from mpi4py import MPI
 from gala_mpi.cli.main import main
-from gala_mpi.gossip.transport.background import BackgroundOutbox
+from gala_mpi.gossip.background import BackgroundOutbox
 start = BackgroundOutbox.start
 if MPI.COMM_WORLD.rank == 1:
     BackgroundOutbox.start = lambda self: start(self) if self._attempt < 2 else {}
@@ -22,7 +22,7 @@ STUCK, MUTE = PLANTED.format("time.sleep(3600)"), PLANTED.format("None")
 # The run ends once rank 1 has said anything of rank 0.
 UNTIL_NAMED = """
 import logging, pathlib
-from gala_mpi.train.control.stopping import StopRule
+from gala_mpi.train.stop_rule import StopRule
 named, record = pathlib.Path("named"), logging.getLogRecordFactory()
 def noting(*args, **options):
     made = record(*args, **options)

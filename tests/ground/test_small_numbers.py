@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from gala_mpi.diagnostics.watch import lines
+from gala_mpi.diagnostics.watch import view as lines
 from gala_mpi.diagnostics.watch.view import RUNNING, RankView, View
 from gala_mpi.units import legible, rounded
 

@@ -5,7 +5,7 @@ import subprocess
 
 from conftest import ROOT
 
-from gala_mpi.envs.workers.child_process import child_environment
+from gala_mpi.envs.workers.process_tree import child_environment
 
 
 def test_a_child_is_part_of_the_allocation_but_of_no_step(monkeypatch):

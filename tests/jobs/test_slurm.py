@@ -21,7 +21,7 @@ from conftest import ROOT, SECOND_ENV, SUPPORT, Mpi, Once, forks
 from harness.slurm import ONE_NODE, TWO_NODES, Slurm, SlurmSite, SlurmUnavailable, wait_for
 from solver_programs import compile_probe, noted
 
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 
 # A stand-in for NVIDIA's.
 MPS = SUPPORT / "programs" / "nvidia-cuda-mps-control"
@@ -101,7 +101,7 @@ def test_a_template_from_an_installed_wheel_trains_over_two_nodes(
     assert site.ends(job) == 0
     log = site.log(job)
     assert f", gala-mpi {job}, restart 0\n" in log and "job: 2 ranks of 1 core(s) on n[1-2]\n" in log
-    assert "2 ranks x 8 simulators" in log and status_of(site.run(job)).code == 0
+    assert "2 ranks x 8 simulators" in log and read_status(site.run(job)).code == 0
 
 
 def test_open_mpi_trains_by_its_own_launcher_and_by_srun(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
@@ -137,7 +137,7 @@ def test_a_job_goes_on_after_its_limit_and_after_a_requeue_and_ends_when_it_is_c
     slurm.warn(job)
     site.ends(job)
     assert slurm.fact(job, "JobState") == "CANCELLED"
-    assert status_of(site.run(job)).code == 75 and site.log(job).count("resumes later: requeued") == 2
+    assert read_status(site.run(job)).code == 75 and site.log(job).count("resumes later: requeued") == 2
 
 
 def test_a_job_that_comes_no_further_is_not_begun_for_ever(site: SlurmSite) -> None:
@@ -156,7 +156,7 @@ def test_slurm_itself_tells_a_job_of_its_limit(site: SlurmSite) -> None:
     # With this limit it has come to the last five minutes. Its next start has too little time.
     site.slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=5")
     site.says(job, "resumes later: requeued")
-    assert status_of(site.run(job)).state == "stopped by a signal"
+    assert read_status(site.run(job)).state == "stopped by a signal"
     assert site.ends(job) == 2 and "time limit: 00:05:00 is too short" in site.log(job)
 
 
@@ -167,7 +167,7 @@ def test_a_job_that_a_user_tells_to_end_ends_in_order(site: SlurmSite, launcher:
     site.says(job, "steps/s")
     site.slurm.run("scancel", *told, str(job))
     assert site.ends(job) == 75
-    assert "stopped (SIG" in site.log(job) and status_of(site.run(job)).state == "stopped by a signal"
+    assert "stopped (SIG" in site.log(job) and read_status(site.run(job)).state == "stopped by a signal"
 
 
 @pytest.mark.parametrize("started_by", ["srun", "mpirun", "mpirun of Open MPI"])
@@ -249,13 +249,13 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
         wait_for(lambda: slurm.fact(job, "JobState") == "PENDING", "the job is in the queue again")
         slurm.run("scontrol", "update", f"JobId={job}", "ReqNodeList=n1")
         site.says(job, "another job is still using")
-        assert site.ranks(job) == ranks and status_of(site.run(job)).segment == 0
+        assert site.ranks(job) == ranks and read_status(site.run(job)).segment == 0
     finally:
         slurm.script("start-node", "n2")
     for pid in ranks:
         os.kill(pid, signal.SIGKILL)
     site.says(job, "resumes from")
-    assert not set(site.ranks(job)) & set(ranks) and status_of(site.run(job)).segment == 1
+    assert not set(site.ranks(job)) & set(ranks) and read_status(site.run(job)).segment == 1
 
 
 def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
@@ -360,7 +360,7 @@ def test_an_array_has_a_seed_a_folder_and_a_log_for_each_member(site: SlurmSite)
     for member in "12":
         assert f"\nseed = {member}\n" in (folder / member / "config.toml").read_text()
         assert (site.folder / "logs" / f"array-{job}-{member}.log").exists()
-        assert status_of(folder / member).code == 0
+        assert read_status(folder / member).code == 0
     # A member that failed, alone, by the line of a file.
     shutil.rmtree(folder / "2")
     (site.folder / "members.txt").write_text("--seed 7\n--seed 8\n")
@@ -402,7 +402,7 @@ def test_a_comparison_that_is_told_goes_on_where_it_was(site: SlurmSite) -> None
     site.says(job, "resumes later: requeued")
     assert site.ends(job) == 0
     assert "gossip: has ended already" in site.log(job)
-    found = {exchange: status_of(folder / exchange) for exchange in ("gossip", "allreduce", "none")}
+    found = {exchange: read_status(folder / exchange) for exchange in ("gossip", "allreduce", "none")}
     assert {one.code for one in found.values()} == {0} and found["allreduce"].segment == 1
     assert (folder / "learning-curve.png").stat().st_size
 
@@ -508,7 +508,7 @@ def test_a_full_disk_of_the_log_costs_words_alone(site: SlurmSite, small_disk: P
     fill(log)
     ranks = site.ranks(job)
     site.slurm.warn(job)
-    wait_for(lambda: status_of(site.run(job)).code == 75, "the end of the ranks")
+    wait_for(lambda: read_status(site.run(job)).code == 75, "the end of the ranks")
     wait_for(lambda: set(site.ranks(job)) - set(ranks), "the ranks of the next start")
     log.write_text("")
     wait_for(lambda: "steps/s" in log.read_text(), "words again")
@@ -555,7 +555,7 @@ def test_a_job_with_an_mpi_solver_evaluates_and_goes_on_after_its_limit(
     wait_for(lambda: len(noted(site.run(job), "stepping")) == 3, "steps of training and of an evaluation")
     site.slurm.warn(job)
     site.says(job, "resumes later: requeued")
-    assert status_of(site.run(job)).code == 75 and len(noted(site.run(job), "closed")) == 3, site.log(job)
+    assert read_status(site.run(job)).code == 75 and len(noted(site.run(job), "closed")) == 3, site.log(job)
     site.says(job, "resumes from")
     assert re.search(r"resumes from [1-9]", site.log(job)), site.log(job)
 
@@ -578,7 +578,7 @@ def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: 
     wait_for(lambda: "steps/s" in site.log(job).partition("resumes from")[2], "the second start's progress")
     site.slurm.run("scancel", "--signal=USR1", str(job))
     assert site.ends(job) == 75
-    found = status_of(site.run(job))
+    found = read_status(site.run(job))
     assert (found.segment, found.signal) == (1, signal.SIGUSR1), site.log(job)
 
 

@@ -9,11 +9,11 @@ from gymnasium import spaces
 from learners import make_algorithm
 from toy_rank import Random, toy_rank
 
-from gala_mpi.envs.environments import RankSimulators
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.a2c import losses as a2c_losses
-from gala_mpi.learning.algorithms.ppo import losses as ppo_losses
-from gala_mpi.learning.rollout.engine import AUTOGRAD_VARIABLE
+from gala_mpi.learning import a2c as a2c_losses
+from gala_mpi.learning import ppo as ppo_losses
+from gala_mpi.learning.rollout.engines import AUTOGRAD_VARIABLE
 from gala_mpi.settings import LearnerConfig, TrainConfig
 
 CONTINUOUS = spaces.Box(-1, 1, (3,))

@@ -48,7 +48,7 @@ LEAVES = (
         ("_native.exit_rank(4)", 4),
         ("_native.watch(0.25, '', 75)", 75),
         ("import ctypes; _native.guard_exit(True); ctypes.CDLL(None).exit(0)", 1),
-        ("from gala_mpi.diagnostics.doctor.peers import Deadline; Deadline('doctor', 0.001).doing = 'nothing'", 1),
+        ("from gala_mpi.diagnostics.deadline import Deadline; Deadline('doctor', 0.001).doing = 'nothing'", 1),
         (LEAVES.format(0), 3),
         (LEAVES.format(600), 3),
     ],

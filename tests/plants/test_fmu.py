@@ -15,9 +15,9 @@ from toy_plant import play
 from gala_mpi.cli import inspect
 from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.plants.fmu import messages
+from gala_mpi.plants.fmu import library as messages
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import load_task
+from gala_mpi.plants.task import load_task
 from gala_mpi.user_code import SimulatorError
 
 EXCHANGE = 'interface = "model-exchange"'

@@ -17,7 +17,7 @@ from gala_mpi.cli import inspect
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import UsageError
 from gala_mpi.plants.step_trial import NoStepError, find_substeps
-from gala_mpi.plants.wiring import load_task
+from gala_mpi.plants.task import load_task
 
 VARIABLE_STEP = 'canHandleVariableCommunicationStepSize="true"'
 EXCHANGE = 'interface = "model-exchange"'

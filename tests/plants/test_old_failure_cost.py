@@ -6,7 +6,7 @@ import pytest
 from toy_plant import task_fixture  # noqa: F401
 
 import gala_mpi
-from gala_mpi.evaluation.stored_policies import list_best, list_members
+from gala_mpi.evaluation.choice import list_best, list_members
 from gala_mpi.runs import checkpoint
 
 PROFIT = 1e6

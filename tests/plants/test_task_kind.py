@@ -11,15 +11,14 @@ from learners import make_algorithm
 from tank_fmu import write_fmu, write_task
 from toy_plant import KEYS
 
-from gala_mpi.envs.instance import Site
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.instance import SimulatorPlacement
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.learning.algorithms.base import Loop
+from gala_mpi.learning.algorithm import Loop
 from gala_mpi.plants.plant import PLANTS
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.resolve import resolve
+from gala_mpi.train.configure import read_settings, resolve
 from gala_mpi.user_code import SimulatorError
 
 TASK = {
@@ -112,7 +111,9 @@ def test_a_rank_learns_while_its_plant_computes(tmp_path, monkeypatch):
 
     loop = Loop()
     loop.poll = end_period
-    with closing(make_simulators(config.environment, 2, site=Site(root=tmp_path), apart=True)) as simulators:
+    with closing(
+        make_simulators(config.environment, 2, site=SimulatorPlacement(root=tmp_path), apart=True)
+    ) as simulators:
         algorithm, _ = make_algorithm(config, simulators, loop=loop)
         for _ in range(3):
             before = int(algorithm.optimisers["critics"].steps)
@@ -138,14 +139,14 @@ def test_wrong_settings_are_refused():
 def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
     write_task(Path(), **TASK | {"reward": '"sqrt(-level)"'})
     config = EnvironmentConfig("task.toml", simulators=1, workers=workers, max_env_restarts=0)
-    with closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators:
+    with closing(make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path))) as simulators:
         simulators.reset(0)
         with pytest.raises(SimulatorError, match=r"^the formula .* guard it with") as raised:
             simulators.groups[0].step(np.zeros((1, 1)))
     assert raised.value.__cause__ is None
     write_task(Path(), **TASK | {"warm_up": "0.5", "parameters": "{ inflow = -1, tank.level_start = 0 }"})
     whole = pytest.raises(SimulatorError, match=r"^the plant failed before .* tank is dry.* check \[parameters\]")
-    with closing(make_simulators(config, 1, site=Site(root=tmp_path))) as simulators, whole:
+    with closing(make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path))) as simulators, whole:
         simulators.reset(0)
 
 
@@ -153,7 +154,7 @@ def test_a_tasks_fault_keeps_its_remedy_and_has_no_traceback(workers, tmp_path):
 def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path):
     write_fmu("tank.fmu", flags='canBeInstantiatedOnlyOncePerProcess="true"')
     config = EnvironmentConfig("task.toml", simulators=2)
-    with closing(make_simulators(config, 2, site=Site(root=tmp_path), apart=True)) as simulators:
+    with closing(make_simulators(config, 2, site=SimulatorPlacement(root=tmp_path), apart=True)) as simulators:
         assert simulators.background is not None and len(simulators.groups) == 2
         assert simulators.reset(0).tolist() == [[1, 0]] * 2
         assert str(tmp_path) not in Path(f"/proc/{os.getpid()}/maps").read_text()
@@ -161,18 +162,18 @@ def test_an_fmu_that_allows_one_instance_gets_a_process_for_each(tmp_path):
 
 def test_a_changed_plant_is_noticed_by_a_resume_and_by_a_simulator_that_is_made_later(tmp_path):
     config = EnvironmentConfig("task.toml", simulators=1)
-    kind = kind_of(config)
+    kind = find_kind(config)
     kind.stored_in(tmp_path).write()
     assert Path("trained-task.toml").read_text() == Path("task.toml").read_text()
     write_task(Path(), "# a comment", **TASK)
     assert "no solver step" in kind.stored_in(tmp_path).check_resume()[0]
-    make_simulators(config, 1, site=Site(root=tmp_path)).close()
+    make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path)).close()
     assert kind.stored_in(tmp_path).check_resume() == []
     write_fmu("tank.fmu", version=3)
     with pytest.raises(ConfigError, match=r"--resume: the plant tank.fmu changed.*--init-from"):
         kind.stored_in(tmp_path).check_resume()
     with pytest.raises(ConfigError, match="changed during the run"):
-        make_simulators(config, 1, site=Site(root=tmp_path, evaluation=True))
+        make_simulators(config, 1, site=SimulatorPlacement(root=tmp_path, evaluation=True))
     for damaged, phrase in ('{"format": 2}', "upgrade gala-mpi"), ("[]", "cannot be read"):
         Path("task.json").write_text(damaged)
         with pytest.raises(UsageError, match=phrase):

@@ -20,7 +20,7 @@ from warm import analyse
 
 from gala_analysis.runs import read_run
 from gala_mpi.cli.train import flags
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import UsageError
@@ -32,7 +32,7 @@ from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import CONFIG_HEADER, as_toml, load_preset, read_config
 from gala_mpi.settings.upgrade import CONFIG_FORMAT
-from gala_mpi.train.settings.resolve import read_sources
+from gala_mpi.train.configure import read_sources
 
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
 NEWER = r"written by a newer gala-mpi \(format 99; this version reads up to \d\); upgrade"
@@ -114,7 +114,7 @@ def test_training_continues_as_under_its_release(run, one_mpi):
 
 
 def test_readers_see_all_of_it_and_change_nothing(run, one_mpi, tmp_path):
-    before, status, view = contents(run), status_of(run), Observer(run).look(10)
+    before, status, view = contents(run), read_status(run), Observer(run).look(10)
     assert (status.state, status.code, status.steps, status.segment) == ("finished", 0, 4096, 1)
     assert (view.state, view.steps, [rank.state for rank in view.ranks]) == ("finished", 4096, ["ended"] * 2)
     assert len(read_run(run).table("episodes")) == sum(newest(run, rank).facts.episodes for rank in range(2))
@@ -130,7 +130,7 @@ def test_a_run_below_its_budget_has_finished_only_at_its_time_limit(more_s, code
     last = max((newest(first, rank) for rank in range(2)), key=lambda one: one.facts.time_s)
     last.facts.config["run"]["time_limit_s"] = last.facts.time_s - read_run(first).segments[1].resumed.time_s + more_s
     last.path.write_bytes(checkpoint.encode(last.tensors, last.facts))
-    assert status_of(first).code == code
+    assert read_status(first).code == code
     assert (Observer(first).look(10).state == "time limit reached") == (code == 0)
 
 
@@ -220,9 +220,9 @@ def test_arguments_that_were_text_stay_text(tmp_path):
 @pytest.mark.parametrize(
     ("name", "readers"),
     [
-        ("run.json", (status_of, Observer, read_run, policy_of)),
-        ("lease.json", (status_of, Observer, read_run)),
-        ("config.1.toml", (status_of, Observer, policy_of, lambda run: load_preset(str(run / "config.1.toml")))),
+        ("run.json", (read_status, Observer, read_run, policy_of)),
+        ("lease.json", (read_status, Observer, read_run)),
+        ("config.1.toml", (read_status, Observer, policy_of, lambda run: load_preset(str(run / "config.1.toml")))),
         ("rank-00000.1.h5", (Observer, read_run)),
     ],
 )
@@ -249,4 +249,4 @@ def test_a_newer_checkpoint_is_not_passed_over_for_an_older_one(first, one_mpi, 
             find(first, [name], saved_config(first))
     done = one_mpi.run(2, "-m", "gala_mpi", "train", "--resume", str(first))
     assert done.returncode == 2 and done.stderr.count("newer gala-mpi") == 1, done.stderr
-    assert contents(first / "checkpoints") == before and status_of(first).code == 0
+    assert contents(first / "checkpoints") == before and read_status(first).code == 0

@@ -13,10 +13,10 @@ from warm import analyse
 
 import gala_mpi
 from gala_analysis.runs import read_run
-from gala_mpi.diagnostics.status import status_of
-from gala_mpi.runs.comparisons import checkpoints_mark, read_comparisons
-from gala_mpi.runs.datasets.loading import load
-from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.diagnostics.status import read_status
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.datasets.replay import load
+from gala_mpi.runs.evaluations import checkpoints_mark, read_comparisons
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
 
@@ -49,7 +49,7 @@ def test_every_transition_is_read_as_stored_and_without_a_warning(run, caplog):
 @pytest.mark.extended
 def test_readers_see_all_of_it_and_the_comparison_still_counts(run, tmp_path):
     before = contents(run)
-    status = status_of(run)
+    status = read_status(run)
     assert (status.state, status.code, status.steps) == ("finished", 0, 240)
     assert read_run(run).table("episodes")["length"].tolist() == [20] * 12
     stored = json.loads((run / "baselines.json").read_text())
@@ -77,6 +77,6 @@ def test_a_resume_refills_the_replay_and_keeps_what_was_stored(run, one_mpi):
     assert done.returncode == 0 and "WARNING" not in done.stderr, done.stderr
     assert "refilled from 240 stored transitions" in done.stdout and done.stdout.count("changed:") == 1, done.stdout
     assert before.items() <= contents(run).items()
-    assert sum(examine(path).count for path in transition_files(run).values()) == status_of(run).steps == 320
+    assert sum(examine(path).count for path in transition_files(run).values()) == read_status(run).steps == 320
     assert len(read_run(run).table("episodes")) == 16
     assert checkpoint.tensors.keys() <= newest(run).tensors.keys()

@@ -30,18 +30,18 @@ from policies import policy_for
 from safetensors.numpy import load, save
 
 from gala_mpi import files
-from gala_mpi.envs.environments import Episode
+from gala_mpi.envs.simulators import Episode
 from gala_mpi.episode_means import ENOUGH_EPISODES
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.moments import NONE
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.gossip.state import NONE
+from gala_mpi.learning.optimisers import OPTIMISERS
 from gala_mpi.runs import checkpoint
 from gala_mpi.runs.checkpoint import (
     BEST,
     CheckpointError,
     CheckpointFolder,
-    Facts,
+    CheckpointMetadata,
     Tensors,
     decode,
     encode,
@@ -50,9 +50,9 @@ from gala_mpi.runs.checkpoint import (
 )
 from gala_mpi.runs.resume import FIXED, Resumption, check_changes
 from gala_mpi.settings import LearnerConfig, PolicyConfig, TrainConfig
-from gala_mpi.train.checkpoints.checkpointer import Checkpointer, Identity, named_tensors
+from gala_mpi.train.checkpointer import Checkpointer, Identity, named_tensors
 
-FACTS = Facts(
+FACTS = CheckpointMetadata(
     run_id="f" * 32,
     segment=0,
     rank=1,
@@ -83,7 +83,7 @@ def accept(_: object) -> None:
     """Any checkpoint will do."""
 
 
-def update(number: int, segment: int = 0) -> Facts:
+def update(number: int, segment: int = 0) -> CheckpointMetadata:
     return dataclasses.replace(FACTS, update=number, segment=segment)
 
 
@@ -333,7 +333,7 @@ def checkpointer(folder, rank, size, *, synchronous=False, learner=None):
         algorithm=learner or SimpleNamespace(optimisers={}, state=dict),
         moments=NONE,
         exchange=SimpleNamespace(
-            synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], go_on_from=lambda *_: None
+            synchronous=synchronous, counters=SimpleNamespace(), in_neighbours=[], resume_from=lambda *_: None
         ),
         run_table=SimpleNamespace(total_steps=0, resume_from=lambda *_: None),
         stopwatch=SimpleNamespace(seconds={}),

@@ -19,12 +19,11 @@ from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import UsageError
-from gala_mpi.runs.datasets.loading import load
-from gala_mpi.runs.datasets.minari import write_dataset
-from gala_mpi.runs.datasets.recording import record, transcribe
-from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.datasets.minari_writer import write_dataset
+from gala_mpi.runs.datasets.replay import load, record, transcribe
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
-from gala_mpi.train.assembly.replay import load_prior
+from gala_mpi.train.stored_transitions import load_prior
 
 ALL = 10**6
 CONTENT = ["observation", "next_observation", "action", "reward"]

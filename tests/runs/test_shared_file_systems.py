@@ -8,8 +8,8 @@ from gala_mpi import files
 from gala_mpi.runs.recorder import Recorder
 from gala_mpi.runs.schema import TABLES
 from gala_mpi.settings import RecordConfig, TrainConfig
-from gala_mpi.train.assembly.lease_holders import lease_holders
-from gala_mpi.train.rank import file_timeout_s
+from gala_mpi.train.placement import lease_holders
+from gala_mpi.train.rank_state import file_timeout_s
 
 FAILOVER = """
 import ctypes, sys, gala_mpi

@@ -11,9 +11,9 @@ import gymnasium
 import pytest
 
 import gala_mpi
-from gala_mpi.cli import dry_run
+from gala_mpi.cli import train as dry_run
 from gala_mpi.errors import UsageError
-from gala_mpi.train.settings.keywords import checked_config
+from gala_mpi.train.keywords import checked_config
 
 PENDULUM = {"env": "Pendulum-v1"}
 SOLVER = {"env_command": "false"}

@@ -12,16 +12,17 @@ import pytest
 from conftest import ROOT
 from settings_cases import SPACES, lay_out, resolved
 
-from gala_mpi.cli import arguments, dry_run
-from gala_mpi.cli.train_options import help_text
+from gala_mpi.cli import arguments
+from gala_mpi.cli import train as dry_run
+from gala_mpi.cli.train import help_text
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.eval.command import EvalOptions
+from gala_mpi.evaluation.eval_command import EvalOptions
 from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import files, schema
 from gala_mpi.settings.files import LEFT_OUT, as_toml
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.defaults import for_spaces
+from gala_mpi.train.configure import read_settings
+from gala_mpi.train.scaling import for_spaces
 
 EXTENDS = 'extends = "ppo"\n'
 

@@ -8,8 +8,8 @@ import pytest
 from solver_programs import built_jets, require_fortran
 from started_solvers import started
 
-from gala_mpi.envs.solvers import solver_log
-from gala_mpi.envs.solvers.solver_log import LogLimit, log_of, open_log, quoted
+from gala_mpi.envs.solvers import log as solver_log
+from gala_mpi.envs.solvers.log import LogLimit, open_log, quoted, solver_log_path
 from gala_mpi.errors import ConfigError
 
 BANNER = "trapFpe: Floating point exception trapping enabled (FOAM_SIGFPE).\n"
@@ -37,9 +37,9 @@ def of_rank(text):
 
 
 def clause_for(folder, text):
-    with open_log(log_of(folder)) as log:
+    with open_log(solver_log_path(folder)) as log:
         log.write(text.encode())
-        return quoted(log_of(folder), log).partition("solver.log ")[2]
+        return quoted(solver_log_path(folder), log).partition("solver.log ")[2]
 
 
 @pytest.mark.parametrize(
@@ -110,12 +110,12 @@ def await_rotation(path):
 
 def test_a_running_solvers_log_has_a_bound(once, tmp_path, small_logs):
     with started(f"sh -c 'seq 500000; exec {built_jets(once)} 1'", tmp_path, simulators=1):
-        await_rotation(path := log_of(tmp_path / "simulators" / "00000"))
+        await_rotation(path := solver_log_path(tmp_path / "simulators" / "00000"))
     assert 10_000 <= path.with_name("solver.log.1").stat().st_size <= 10_000 + solver_log.READ_BYTES
 
 
 def test_the_cause_survives_the_rotation_of_any_ranks_log(tmp_path, small_logs):
-    paths = [log_of(tmp_path, rank) for rank in range(3)]
+    paths = [solver_log_path(tmp_path, rank) for rank in range(3)]
     paths[2].write_text("Time = 1\n" * 10_000 + FOAM_FATAL)
     limit = LogLimit(paths)
     await_rotation(paths[2])

@@ -8,8 +8,8 @@ from conftest import finish, rank_process, wait_while_running
 from solver_programs import built_probe
 from stored_transitions import stored
 
-from gala_mpi.runs.prediction import read_prediction
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.json_files import read_prediction
+from gala_mpi.runs.run_folder import read_run_id
 
 
 @pytest.mark.extended
@@ -32,4 +32,4 @@ def test_a_solver_goes_on_after_a_rank_is_lost(mpich, once, tmp_path):
     wait_while_running(job, lambda: stored(tmp_path) > 2 * before + 100, "the survivor's transitions")
     os.kill(rank_process(job.pid, 0), signal.SIGTERM)
     finish(job, 180)
-    assert read_prediction(tmp_path, run_id_of(tmp_path)).fitted_steps > before
+    assert read_prediction(tmp_path, read_run_id(tmp_path)).fitted_steps > before

@@ -160,7 +160,7 @@ def test_a_killed_rank_takes_along_what_its_solver_has_started(probe, tmp_path):
     code = (
         "import os, sys\n"
         "from gala_mpi.settings import EnvironmentConfig\n"
-        "from gala_mpi.envs.solvers.solver_env import make_solver\n"
+        "from gala_mpi.envs.solvers.env import make_solver\n"
         "env = make_solver(EnvironmentConfig(env_command=sys.argv[1]))\n"
         "os.kill(os.getpid(), 9)"
     )

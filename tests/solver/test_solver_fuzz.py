@@ -7,10 +7,10 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gala_mpi.envs.solvers.solver_env import SolverEnv
-from gala_mpi.envs.solvers.solver_log import log_of, open_log, quoted
-from gala_mpi.envs.solvers.solver_process import SolverProcess
-from gala_mpi.envs.solvers.solver_protocol import HEADER, VERSION, MessageType, SolverError, answer_in, message
+from gala_mpi.envs.solvers.env import SolverEnv
+from gala_mpi.envs.solvers.log import open_log, quoted, solver_log_path
+from gala_mpi.envs.solvers.process import SolverProcess
+from gala_mpi.envs.solvers.protocol import HEADER, VERSION, MessageType, SolverError, answer_in, message
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError
 
@@ -113,7 +113,7 @@ def test_damaged_messages(connect, cases, tmp_path):
 
 @pytest.mark.extended
 def test_any_log_is_quoted_in_one_short_line(tmp_path):
-    rng, path = random.Random(0), log_of(tmp_path)
+    rng, path = random.Random(0), solver_log_path(tmp_path)
     for _ in range(200):
         with open_log(path) as log:
             log.write(rng.randbytes(rng.choice([0, 1, 50, 3000])) + rng.choice([b"", b"\x1b[2J", b"x" * 70_000]))
@@ -124,7 +124,7 @@ def test_any_log_is_quoted_in_one_short_line(tmp_path):
 
 def test_a_log_is_not_written_through_a_link(tmp_path):
     (tmp_path / "precious").write_text("mine")
-    log_of(tmp_path).symlink_to(tmp_path / "precious")
+    solver_log_path(tmp_path).symlink_to(tmp_path / "precious")
     with pytest.raises(SolverError, match="link"):
-        open_log(log_of(tmp_path))
+        open_log(solver_log_path(tmp_path))
     assert (tmp_path / "precious").read_text() == "mine"

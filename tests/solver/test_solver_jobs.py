@@ -14,12 +14,12 @@ SCRIPT = """
 import json, numpy as np, gala_mpi
 from pathlib import Path
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.envs.instance import Site
+from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.making import make_simulators
 
 with gala_mpi.beside_solvers() as comm:
     config = EnvironmentConfig(env="solver", simulators=2, scale_actions=False)
-    simulators = make_simulators(config, 1, site=Site(root=Path()))
+    simulators = make_simulators(config, 1, site=SimulatorPlacement(root=Path()))
     simulators.reset(0)
     step = simulators.step(np.array([[0.25, 0], [-1, 0]], np.float32))
     print(json.dumps({"size": comm.size, "seen": step.observations[:, :3].tolist(), "rewards": step.rewards.tolist()}))

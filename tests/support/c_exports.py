@@ -11,12 +11,12 @@ from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete
 
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.evaluation.api import TrainedPolicy
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.evaluation.trained import TrainedPolicy
 from gala_mpi.export import program as torch_formats
 from gala_mpi.export.command import write_export
 from gala_mpi.export.destination import Export
-from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.learning.algorithm import algorithm_class
 from gala_mpi.settings import TrainConfig, schema
 
 VECTOR, IMAGE, VALVES = (

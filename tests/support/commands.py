@@ -5,7 +5,7 @@ from unittest import mock
 from learned import Alone, Patient
 
 from gala_mpi.cli.main import parse_options
-from gala_mpi.evaluation.eval import command as eval_command
+from gala_mpi.evaluation import eval_command
 from gala_mpi.export.command import export_run
 
 

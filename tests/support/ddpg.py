@@ -5,9 +5,8 @@ import copy
 import torch
 from torch import nn
 
-from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.off_policy.algorithm import OffPolicy
-from gala_mpi.learning.algorithms.optimisers import Adam
+from gala_mpi.learning.off_policy import OffPolicy
+from gala_mpi.learning.optimisers import Adam, Descent
 from gala_mpi.learning.policies.bodies import draw
 from gala_mpi.learning.policies.networks import make_policy
 

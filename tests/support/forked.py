@@ -149,7 +149,7 @@ def _import_package() -> None:
             with contextlib.suppress(ImportError):
                 importlib.import_module(module.name)
     from gala_mpi.cli.train import parse
-    from gala_mpi.train.records.metrics import package_versions
+    from gala_mpi.train.recording import package_versions
 
     parse([])
     package_versions()

@@ -5,15 +5,15 @@ from contextlib import closing
 
 import numpy as np
 
-from gala_mpi.envs.instance import Site
+from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.kinds.kind import training_conditions
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import check_environment, make_simulators
 
 
 def check_contract(config, kind_name, folder):
     """Check the kind that the settings name. Their episodes must be short."""
-    kind = pickle.loads(pickle.dumps(kind_of(config)))
+    kind = pickle.loads(pickle.dumps(find_kind(config)))
     assert type(kind).__name__ == kind_name
     check_environment(config)
     assert "env" not in kind.derive_settings(config.env)
@@ -26,14 +26,14 @@ def check_contract(config, kind_name, folder):
         assert stored.had_condition(condition, config)
     info = kind.describe()
     assert info.longest_episode and info.rules
-    assert bool(info.obstacle_to_workers) >= kind.traits.calls_mpi
+    assert bool(info.no_worker_reason) >= kind.traits.calls_mpi
     first = run_episodes(config, info.longest_episode, folder)
     np.testing.assert_array_equal(run_episodes(config, info.longest_episode, folder), first)
 
 
 def run_episodes(config, longest, folder):
     """Step until each simulator has ended two episodes, check every step, and return all rewards."""
-    with closing(make_simulators(config, 1, site=Site(root=folder))) as simulators:
+    with closing(make_simulators(config, 1, site=SimulatorPlacement(root=folder))) as simulators:
         shape = (simulators.count, *simulators.observations.shape)
         assert simulators.reset(3).shape == shape
         actions = np.zeros(

@@ -11,17 +11,17 @@ from policies import mlp
 from scripted import vector
 from scripted_episodes import LIVES, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import RankSimulators, Step
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.rows import LearningRules
-from gala_mpi.learning.algorithms.a2c.learner import A2C
-from gala_mpi.learning.algorithms.base import Context, Loop, Peers, algorithm_class
-from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.on_policy.algorithm import Losses, OnPolicy
-from gala_mpi.learning.policies.model import Model
-from gala_mpi.learning.rollout.fused import can_fuse
+from gala_mpi.envs.simulators import RankSimulators, Step
+from gala_mpi.envs.vector import LearningRules
+from gala_mpi.learning.a2c import A2C
+from gala_mpi.learning.algorithm import Context, Loop, Peers, algorithm_class
+from gala_mpi.learning.on_policy import Losses, OnPolicy
+from gala_mpi.learning.optimisers import Descent
+from gala_mpi.learning.policies.networks import Model
+from gala_mpi.learning.rollout.engines import can_fuse
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.train.assembly.model import draw_networks, with_statistics
+from gala_mpi.train.model import draw_networks, with_statistics
 
 
 def make_algorithm(config, simulators, *, peers=None, loop=None, ranks=1, device="cpu"):

@@ -27,9 +27,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.learning.algorithms.on_policy.algorithm import OnPolicy
+from gala_mpi.learning.on_policy import OnPolicy
 from gala_mpi.learning.policies.networks import make_policy
-from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+from gala_mpi.learning.rollout.devices import CudaGraph
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 
 DEVICE = torch.device("meta")
@@ -164,7 +164,7 @@ def meta_gpu() -> Iterator[MetaGpu]:
     with (
         mock.patch.multiple(torch.cuda, graph=gpu.capture, graph_pool_handle=object, **idle),
         mock.patch.object(CudaGraph, "__init__", construct_checked),
-        mock.patch("gala_mpi.learning.rollout.cuda_graph._rehearsal_stream"),
+        mock.patch("gala_mpi.learning.rollout.devices._rehearsal_stream"),
         # FlatParameters refuses parameters without values.
         mock.patch("gala_mpi.gossip.parameters._trained", lambda module, _: list(module.named_parameters())),
         # torch has no autocast for this device.

@@ -7,11 +7,9 @@ from torch import nn
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS, ModelAutograd, ModelKernels
-from gala_mpi.learning.algorithms.model_based.losses import Objective, Starts
-from gala_mpi.learning.algorithms.model_based.mismatch import Mismatch
-from gala_mpi.learning.algorithms.model_based.networks import Actor, Network, perceptron
-from gala_mpi.learning.algorithms.model_based.world import CostCurves, Dynamics, RewardModel
+from gala_mpi.learning.model_based.losses import ROWS, ModelAutograd, ModelKernels, Objective, Starts
+from gala_mpi.learning.model_based.mismatch import Mismatch
+from gala_mpi.learning.model_based.world import Actor, CostCurves, Dynamics, Network, RewardModel, perceptron
 
 LAYOUTS = st.builds(HistoryLayout, st.integers(1, 13), st.integers(1, 5), st.integers(0, 3), st.integers(0, 3))
 SEEDS = st.integers(0, 2**32)

@@ -10,11 +10,11 @@ from gala_mpi.control.history import HistoryLayout
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.transitions import transition_type
-from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
-from gala_mpi.learning.algorithms.model_based.fitting import Fit, Networks
-from gala_mpi.learning.algorithms.model_based.gradients import ModelKernels
-from gala_mpi.train.settings.resolve import resolve
+from gala_mpi.envs.steps import transition_type
+from gala_mpi.learning.model_based.experience import Experience, Units
+from gala_mpi.learning.model_based.fitting import Fit, Networks
+from gala_mpi.learning.model_based.losses import ModelKernels
+from gala_mpi.train.configure import resolve
 
 LAYOUT = HistoryLayout(2, 1, 0, 0)
 ACTIONS = Actions.of(Box(-1, 1, (1,)))
@@ -49,7 +49,7 @@ def started(**given):
     usual = {"algorithm": "model-based", "env": "model_based_learners:Tank", "simulators": 1, "replay_ratio": 1}
     config = resolve(usual | given).settings.config
     simulators = make_simulators(config.environment, 1, apart=True)
-    return make_algorithm(config, policy_view(config.as_played().environment, simulators))
+    return make_algorithm(config, policy_view(config.for_real_episodes().environment, simulators))
 
 
 def train(algorithm, steps):

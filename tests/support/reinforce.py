@@ -3,9 +3,8 @@
 import torch
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Algorithm, Update
-from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.optimisers import Adam
+from gala_mpi.learning.algorithm import Algorithm, Update
+from gala_mpi.learning.optimisers import Adam, Descent
 from gala_mpi.learning.policies.bodies import draw
 from gala_mpi.learning.policies.networks import make_policy
 

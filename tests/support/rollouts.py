@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from policies import mlp
 
-from gala_mpi.learning.rollout.recomputation import Recomputation
-from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.learning.rollout.engines import Recomputation
+from gala_mpi.learning.rollout.steps import Rollout
 
 
 def rollout_of(

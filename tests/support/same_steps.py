@@ -6,7 +6,7 @@ import dataclasses
 
 import numpy as np
 
-from gala_mpi.envs.environments import Simulators, Step
+from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.settings import EnvironmentConfig
 
 ODD = EnvironmentConfig(env="odd_tasks:Odd-v0", simulators=5, env_kwargs=("length=6",))

@@ -6,7 +6,7 @@ import h5py
 
 from gala_mpi.cli.train import parse
 from gala_mpi.runs.run_folder import rank_file
-from gala_mpi.settings.derive import for_ranks
+from gala_mpi.settings.resolve import for_ranks
 
 TRAIN = ("-m", "gala_mpi", "train")
 

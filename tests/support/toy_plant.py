@@ -9,8 +9,8 @@ from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant import PLANTS, Plant, PlantFailedError, PlantModel, Variable
 from gala_mpi.plants.plant_env import PlantEnv
 from gala_mpi.plants.sections import ExistingPath, Section
+from gala_mpi.plants.task import Task
 from gala_mpi.plants.task_file import about_task, read_task_file
-from gala_mpi.plants.wiring import Task
 
 KEYS = {
     "toy": '"."',

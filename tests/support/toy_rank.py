@@ -11,7 +11,7 @@ import torch
 from gymnasium import spaces
 from learners import make_learner, on_gradient, update
 
-from gala_mpi.envs.environments import RankSimulators
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.settings import PolicyConfig
 

@@ -10,19 +10,20 @@ import numpy as np
 import pytest
 from tank_fmu import write_fmu, write_task
 
-from gala_mpi.cli.train_options import defaults
-from gala_mpi.envs import seeding
+from gala_mpi.cli.train import defaults
+from gala_mpi.envs import instance as seeding
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.plant_env import PlantEnv
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings.files import load_preset
-from gala_mpi.train.auto import probe, rule
-from gala_mpi.train.auto.choice import OpenChoice, read_or_open
-from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.train import auto as probe
+from gala_mpi.train import auto as rule
+from gala_mpi.train.auto import OpenChoice, read_or_open
+from gala_mpi.train.scaling import budget_warning
 
 PROGRAM = """
 import gala_mpi
-from gala_mpi.train.auto import rule
+from gala_mpi.train import auto as rule
 
 small = {"hidden": (8,), "budget": "per-rank"}
 first = gala_mpi.train("task.toml", total_steps=16, out="first", **small)

@@ -5,11 +5,11 @@ import re
 import pytest
 from conftest import SUPPORT
 
-from gala_mpi.units import count_of, steps_of_budget
+from gala_mpi.units import format_count, steps_of_budget
 
 
 def test_plurals_and_budgets():
-    assert [count_of(count, "episode") for count in (0, 1, 1.0, 1250)] == [
+    assert [format_count(count, "episode") for count in (0, 1, 1.0, 1250)] == [
         *("0 episodes", "1 episode", "1 episode", "1,250 episodes")
     ]
     assert [steps_of_budget(steps, 64) for steps in (1, 64, 5120)] == [

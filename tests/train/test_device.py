@@ -9,12 +9,11 @@ from meta_gpu import DEVICE, meta_gpu
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.learning.algorithms.optimisers import Optimiser
+from gala_mpi.learning.optimisers import Optimiser
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 from gala_mpi.settings.files import load_preset
-from gala_mpi.train.assembly import trial
-from gala_mpi.train.assembly.device import device_for
-from gala_mpi.train.assembly.model import draw_networks
+from gala_mpi.train import model as trial
+from gala_mpi.train.model import device_for, draw_networks
 
 aten = torch.ops.aten
 CASES = {
@@ -30,14 +29,14 @@ PROGRAM = """
 import sys, torch, gala_mpi
 from types import SimpleNamespace
 from gala_mpi.cli import main as cli
-from gala_mpi.train.assembly import device
-from gala_mpi.train.assembly import trial
+from gala_mpi.train import model as device
+from gala_mpi.train import model as trial
 
 def update(config, like, where, seed, right=trial.trial_update):
     return [values * (1 + (where.type == "cuda")) for values in right(config, like, torch.device("cpu"), seed)]
 
 cuda = SimpleNamespace(is_available=lambda: True, device_count=lambda: 1, set_device=lambda _: None)
-device.torch, device.kernel_fault = SimpleNamespace(**vars(torch) | {"cuda": cuda}), lambda _: None
+device.torch, device.gpu_kernel_error = SimpleNamespace(**vars(torch) | {"cuda": cuda}), lambda _: None
 trial.trial_update = update
 for name, hidden in ("small", (8,)), ("wide", (512, 512)):
     gala_mpi.train(preset="cartpole", hidden=hidden, total_steps=100, out=name)
@@ -75,7 +74,7 @@ def fault_with(planted, name, monkeypatch):
             return right(config, like, torch.device("cpu"), seed)
 
     monkeypatch.setattr(trial, "trial_update", update)
-    return trial.update_fault(*case(name), DEVICE)
+    return trial.find_update_error(*case(name), DEVICE)
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -118,7 +117,7 @@ def test_an_optimiser_that_does_nothing_is_found(monkeypatch):
 def test_the_trial_takes_the_paths_of_a_gpu(name):
     """The stand-in checks the rules of CUDA graphs, and computes zeros."""
     with meta_gpu() as gpu:
-        assert "100%" in trial.update_fault(*case(name), DEVICE) and gpu.graphs
+        assert "100%" in trial.find_update_error(*case(name), DEVICE) and gpu.graphs
 
 
 @pytest.mark.extended

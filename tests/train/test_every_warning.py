@@ -13,7 +13,7 @@ from gala_analysis.report.findings import find
 from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi import output
-from gala_mpi.runs.late_warnings import FOLDER, read_late_warnings, write_late_warnings
+from gala_mpi.runs.json_files import FOLDER, read_late_warnings, write_late_warnings
 from gala_mpi.warning_log import MOST_ALIKE, WarningLog
 
 PATH = {"PYTHONPATH": str(Path(__file__).parent)}

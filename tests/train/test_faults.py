@@ -25,7 +25,7 @@ from long_runs import assert_closed
 from small_disks import small_disk_fixture  # noqa: F401
 
 from gala_mpi import files
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.runs.checkpoint import CheckpointError, CheckpointFolder, read
 from gala_mpi.runs.recorder import Recorder
@@ -44,7 +44,7 @@ import numpy as np
 from mpi4py import MPI
 from gala_mpi.cli import main as cli
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.envs import environments
+from gala_mpi.envs import simulators as environments
 from gala_mpi.train import shutdown
 step, calls, wall = environments.Simulators.step, [], time.time
 fault = sys.argv.pop(1)
@@ -196,7 +196,7 @@ def test_a_simulator_that_hangs_does_not_hold_others_up(mpi: Mpi, tmp_path: Path
     args = ("--total-steps", "60_000", "--neighbour-timeout-s", "2", "--simulator-timeout-s", "500")
     done = run_faulty(mpi, "hang", 3, tmp_path / "run", *args)
     assert done.returncode == 3, done.stderr
-    assert "lost: rank 2" in done.stdout and status_of(tmp_path / "run").code == 3
+    assert "lost: rank 2" in done.stdout and read_status(tmp_path / "run").code == 3
 
 
 @pytest.mark.extended
@@ -472,7 +472,7 @@ LATE = """
 import sys
 from mpi4py import MPI
 from gala_mpi.cli import main as cli
-from gala_mpi.learning.algorithms.descent import Descent
+from gala_mpi.learning.optimisers import Descent
 step, steps = Descent.step, []
 def faulty(self, *args, **options):
     steps.append(1)

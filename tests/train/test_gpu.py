@@ -21,9 +21,8 @@ from resumed_runs import CARTPOLE, assert_goes_on_to_the_bit, assert_same_parame
 
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.gossip.parameters import FlatParameters
-from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
-from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
+from gala_mpi.learning.a2c import actor_critic_loss
+from gala_mpi.learning.optimisers import OPTIMISERS, Descent
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector

@@ -15,12 +15,12 @@ from several import train_all
 import gala_mpi
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.runs.datasets.loading import load
-from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.datasets.replay import load
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
-from gala_mpi.settings.resolve import check_meaning
+from gala_mpi.settings.resolve import check_same_policy
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
 CART = [*ENV, "--simulators", "2", "--total-steps", "300", "--budget", "per-rank", "--hidden", "16"]
@@ -100,14 +100,14 @@ def test_another_history_is_refused_for_its_policy(runs):
     # The windows of both have the same size.
     other = replace(trained, environment=replace(trained.environment, history=3, action_history=1))
     with pytest.raises(ConfigError, match="--history"):
-        check_meaning(other, trained)
+        check_same_policy(other, trained)
     with pytest.raises(ConfigError, match="--history"):
         check_changes(trained, other, runs / "ppo")
 
 
 def test_a_minari_dataset_has_plain_observations_and_gives_the_windows_back(runs, tmp_path):
     minari = pytest.importorskip("minari")
-    from gala_mpi.runs.datasets.minari import write_dataset
+    from gala_mpi.runs.datasets.minari_writer import write_dataset
 
     write_dataset(runs / "sac", tmp_path / "cart-v0")
     assert minari.MinariDataset(tmp_path / "cart-v0" / "data").observation_space == Cart.observation_space

@@ -14,13 +14,13 @@ from several import train_all
 import gala_mpi
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import seeds
-from gala_mpi.runs.datasets.loading import load
-from gala_mpi.runs.datasets.spaces import Spaces
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.datasets.replay import load
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
-from gala_mpi.settings.resolve import check_meaning
-from gala_mpi.train.settings.checks import read_settings
+from gala_mpi.settings.resolve import check_same_policy
+from gala_mpi.train.configure import read_settings
 
 pytestmark = [pytest.mark.job, pytest.mark.extended]
 CART = [*ENV, "--simulators", "2", "--hidden", "16", "--max-action-change", "3", "--initial-action", "30"]
@@ -80,7 +80,7 @@ def test_another_limit_is_refused(runs, name, changes):
     trained = saved_config(runs / name)
     other = replace(trained, environment=replace(trained.environment, max_action_change=changes))
     with pytest.raises(ConfigError, match="--max-action-change"):
-        check_meaning(other, trained)
+        check_same_policy(other, trained)
     with pytest.raises(ConfigError, match="--max-action-change"):
         check_changes(trained, other, runs / name)
     spaces = spaces_of(runs / name)
@@ -96,7 +96,7 @@ def test_a_run_that_starts_from_it_inherits_the_limit(runs):
 
 def test_a_minari_dataset_keeps_the_limit(runs, tmp_path):
     pytest.importorskip("minari")
-    from gala_mpi.runs.datasets.minari import write_dataset
+    from gala_mpi.runs.datasets.minari_writer import write_dataset
 
     write_dataset(runs / "corrected", tmp_path / "cart-v0")
     spaces = spaces_of(runs / "corrected")

@@ -6,15 +6,15 @@ from itertools import pairwise
 import pytest
 from conftest import SUPPORT
 
-from gala_mpi.runs.turns import INTERVALS_S, checkpoint_interval_s
+from gala_mpi.runs.checkpoint import INTERVALS_S, checkpoint_interval_s
 
 PATH = {"PYTHONPATH": str(SUPPORT)}
 # The clock is the plant's: each step takes a second, and each checkpoint what its callback is told.
 PROGRAM = """
 import json, sys
 import gala_mpi
-from gala_mpi.runs.checkpoint import read_facts
-from gala_mpi.train.rank import Position
+from gala_mpi.runs.checkpoint import read_checkpoint_metadata
+from gala_mpi.train.rank_state import Position
 from gated_plant import Gated
 from mpi4py import MPI
 now_s, saved_s, cost_s, settings = 0.0, [], float(sys.argv[1]), json.loads(sys.argv[2])
@@ -27,7 +27,7 @@ class Slow(Gated):
 class Upload(gala_mpi.Callback):
     def on_checkpoint(self, state, path):
         global now_s
-        saved_s.append(read_facts(path).time_s)
+        saved_s.append(read_checkpoint_metadata(path).time_s)
         now_s += cost_s
 small = dict(simulators=1, total_steps=200, budget="per-rank", algorithm="a2c", rollout_steps=1)
 gala_mpi.train(Slow, **small, **settings, callbacks=[Upload()], verbose=False, out="run")

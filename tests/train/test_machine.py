@@ -13,13 +13,12 @@ import h5py
 import pytest
 import torch
 
-from gala_mpi.runs.private_values import Redactor
 from gala_mpi.runs.recorder import Recorder
+from gala_mpi.runs.stored_settings import Redactor
 from gala_mpi.settings import EnvironmentConfig, RecordConfig, TrainConfig
-from gala_mpi.train.records.announcements import cost
-from gala_mpi.train.records.gauges import Gauges, gpus, processors
-from gala_mpi.train.records.host import commit, host, memory_limit
-from gala_mpi.train.records.journal import Journal
+from gala_mpi.train.progress import cost
+from gala_mpi.train.recording import Journal
+from gala_mpi.train.resources import Gauges, commit, gpus, host, memory_limit, processors
 
 HASH = "0123456789abcdef0123456789abcdef01234567"
 

@@ -8,17 +8,15 @@ from ledger_plant import LENGTH
 from toy_plant import task_fixture  # noqa: F401
 
 from gala_mpi.control.controllers import BatchController
-from gala_mpi.envs.background import Background
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.supervisor import Background
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.episodes import PlayedEpisode
+from gala_mpi.evaluation.episodes import EvaluatedEpisode
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
-from gala_mpi.train.coordination.handover import RolloutAbandonedError
-from gala_mpi.train.evaluation.own_simulator import EpisodeRequest, OwnSimulator
-from gala_mpi.train.evaluation.pool import EpisodePool
-from gala_mpi.train.evaluation.verdict import is_like_eval
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.own_simulators import evaluates_on_own
+from gala_mpi.train.configure import evaluates_on_own, read_settings
+from gala_mpi.train.own_simulator import EpisodePool, EpisodeRequest, OwnSimulator
+from gala_mpi.train.rank_state import RolloutAbandonedError
+from gala_mpi.train.verdict import is_like_eval
 
 STILL = np.zeros((1, 1), np.float32)
 
@@ -35,7 +33,9 @@ def test_each_condition_gets_its_episodes_and_the_ranks_take_turns(ranks, condit
 
 def test_an_evaluation_waits_for_all_but_lost_and_ended_ranks_and_weighs_conditions_alike():
     pool = EpisodePool(4, 2, 2, ("lift",))
-    episodes = [PlayedEpisode(0, float(rank), 5, cut=False, values={"lift": 2.0} if rank else {}) for rank in range(3)]
+    episodes = [
+        EvaluatedEpisode(0, float(rank), 5, cut=False, values={"lift": 2.0} if rank else {}) for rank in range(3)
+    ]
     for rank in (2, 1, 0):
         pool.add(pool.rows(rank, [(1, episodes[rank])]))
     assert not pool.is_complete(1, [])
@@ -83,7 +83,7 @@ def last_step(raw, player, max_steps=100, goes_on=lambda: True):
 def test_an_evaluation_lies_between_two_whole_episodes(raw, max_steps, length):
     own = last_step(raw, Pushing(), max_steps)
     expected = -sum((1 + 0.5 * age) ** 2 for age in range(1, length + 1))
-    assert list(own.finished) == [(7, PlayedEpisode(0, expected, length, cut=length < LENGTH))]
+    assert list(own.finished) == [(7, EvaluatedEpisode(0, expected, length, cut=length < LENGTH))]
     episodes = [episode for _ in range(LENGTH) for episode in own.step(STILL).episodes]
     assert [(one.episode_return, one.length) for one in episodes] == [(-LENGTH, LENGTH)]
 

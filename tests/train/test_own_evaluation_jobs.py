@@ -14,8 +14,8 @@ from ledger_plant import LENGTH
 from several import train_all
 
 import gala_mpi
+from gala_mpi.errors import EXIT_LOST
 from gala_mpi.evaluation.parameters import find
-from gala_mpi.exit_codes import EXIT_LOST
 from gala_mpi.runs.run_folder import rank_file, saved_config
 from gala_mpi.runs.transitions import examine, transition_files
 

@@ -13,9 +13,9 @@ from warm import analyse
 import gala_mpi
 from gala_analysis.runs import read_run
 from gala_mpi.errors import ConfigError
-from gala_mpi.runs.checkpoint import CheckpointFolder, read_facts
-from gala_mpi.runs.datasets.minari import write_dataset
-from gala_mpi.runs.private_values import Redactor, conceal, new_key
+from gala_mpi.runs.checkpoint import CheckpointFolder, read_checkpoint_metadata
+from gala_mpi.runs.datasets.minari_writer import write_dataset
+from gala_mpi.runs.stored_settings import Redactor, conceal, new_key
 
 ENV = ("--env", "gated_plant:Gated")
 PATH = {"PYTHONPATH": str(Path(__file__).parent)}
@@ -89,18 +89,18 @@ def test_what_is_made_of_an_old_run_has_no_value(old_run, tmp_path):
 @pytest.mark.extended
 def test_a_resume_keeps_replay_and_best_of_an_old_run_until_the_environment_changes(one_mpi, old_run):
     folder = CheckpointFolder(old_run, 0)
-    first = read_facts(folder.path / "best.safetensors")
+    first = read_checkpoint_metadata(folder.path / "best.safetensors")
     printed = train(one_mpi, "--resume", old_run, "--env-kwargs", "leak=0.625", "--total-steps", 120)
     assert "refilled from 60 " in printed and "set aside" not in printed and len(folder.best_files()) == 1
     assert stat.S_IMODE((old_run / "config.toml").stat().st_mode) == 0o600
     best = (folder.path / "best.safetensors").read_bytes()
-    assert read_facts(folder.path / "best.safetensors").best_return >= first.best_return
+    assert read_checkpoint_metadata(folder.path / "best.safetensors").best_return >= first.best_return
 
     printed = train(one_mpi, "--resume", old_run, "--env-kwargs", "leak=3", "--total-steps", 180)
     assert "refilled from 0 " in printed and "120 transitions of other settings" in printed
     assert "s3cret-old-token" in (old_run / "config.2.toml").read_text()
     latest, former = folder.best_files()
-    assert former.read_bytes() == best and read_facts(latest).segment == 2
+    assert former.read_bytes() == best and read_checkpoint_metadata(latest).segment == 2
 
     printed = train(
         one_mpi, "--resume", old_run, "--replay-from", old_run, "--learning-starts", 0, "--total-steps", 184

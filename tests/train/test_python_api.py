@@ -9,7 +9,7 @@ from conftest import SUPPORT
 
 import gala_mpi
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.train.settings.keywords import Keywords
+from gala_mpi.train.keywords import Keywords
 
 PROGRAM = str(SUPPORT / "programs" / "from_python.py")
 ROOT = Path(__file__).parents[2]

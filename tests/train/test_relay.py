@@ -4,9 +4,9 @@ import pytest
 from scaled_runs import configured, table
 from several import train_all
 
-from gala_mpi.gossip.topology.relay_groups import relay_group_of
-from gala_mpi.learning.algorithms.schedule import critic_factor, learning_rate, rate_of_share
-from gala_mpi.train.settings.scaling import ranks_that_count
+from gala_mpi.gossip.topology import find_relay_group
+from gala_mpi.learning.schedule import critic_factor, learning_rate, rate_of_share
+from gala_mpi.train.scaling import ranks_that_count
 
 RACING = """
 import numpy as np
@@ -30,7 +30,7 @@ relay.free()
 SPOILING = """
 import itertools
 from mpi4py import MPI
-from gala_mpi.train.control.mixing import Communication
+from gala_mpi.train.communication import Communication
 average, calls = Communication.average_gradient, itertools.count()
 def spoiling(self, enough=False):
     if MPI.COMM_WORLD.rank == 1 and next(calls) == 150:
@@ -47,7 +47,7 @@ Communication.average_gradient = spoiling
     [([0] * 32, [32]), ([0] * 70, [24, 23, 23]), ([0, 1, 0, 1, 4], [2, 2, 1]), ([0] * 128, [32] * 4)],
 )
 def test_teams_divide_each_node_evenly(nodes, sizes):
-    teams = sorted({tuple(relay_group_of(rank, nodes)) for rank in range(len(nodes))})
+    teams = sorted({tuple(find_relay_group(rank, nodes)) for rank in range(len(nodes))})
     assert [*map(len, teams)] == sizes and all(len({nodes[rank] for rank in team}) == 1 for team in teams)
 
 

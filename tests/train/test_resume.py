@@ -32,7 +32,7 @@ from resumed_runs import (
 
 from gala_analysis.learning_curves import curve, seams
 from gala_analysis.runs import read_run
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.errors import ConfigError
 from gala_mpi.runs import lease, run_folder
 from gala_mpi.runs.checkpoint import CheckpointFolder, encode, ranks_with_checkpoints, read
@@ -177,7 +177,7 @@ def test_a_signal_after_the_last_update_stops_nothing(one_mpi: Mpi, tmp_path: Pa
     run = tmp_path / "run"
     done = one_mpi.run(1, "-c", STOPS, "10", *CARTPOLE[3:], "--total-steps", "640", "--out", str(run))
     assert done.returncode == 0 and "finished: 640 steps" in done.stdout and "--resume" not in done.stdout, done.stdout
-    assert status_of(run).state == "finished"
+    assert read_status(run).state == "finished"
 
 
 @pytest.mark.extended
@@ -367,10 +367,10 @@ def test_a_run_that_still_goes_on_is_refused(one_mpi: Mpi, tmp_path: Path) -> No
     done = one_mpi.run(2, *TRAIN, "--resume", str(run))
     assert done.returncode == 6 and "it is still running" in done.stderr, done.stderr
     assert not (run / "config.1.toml").exists()
-    assert status_of(run).state == "goes on" and status_of(run).code == 6
+    assert read_status(run).state == "goes on" and read_status(run).code == 6
     os.kill(process.pid, signal.SIGUSR1)
     assert finish(process, 60).returncode == 75
-    assert status_of(run).state == "stopped by a signal" and status_of(run).code == 75
+    assert read_status(run).state == "stopped by a signal" and read_status(run).code == 75
     resume(one_mpi, run, 2, "--total-steps", "100")
 
 
@@ -389,7 +389,7 @@ def test_the_lease_is_renewed_while_compiled_code_holds_the_gil(tmp_path):
     try:
         assert system(wait.encode()) == 0
     finally:
-        holder.let_go()
+        holder.restore_exit()
 
 
 @pytest.mark.extended
@@ -398,7 +398,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     before = saved_config(run)
     assert before is not None
     config = dataclasses.replace(before, run=dataclasses.replace(before.run, resume=run))
-    run_id = run_folder.run_id_of(run)
+    run_id = run_folder.read_run_id(run)
     monkeypatch.setattr(lease, "WAIT_S", 0.5)
     monkeypatch.setattr(lease, "HEARTBEAT_S", 0.05)
     waits: list[float] = []
@@ -414,7 +414,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     holder.hold()
     with pytest.raises(ConfigError, match=r"it is still running"):
         _reopen(config)
-    assert status_of(run).code == 6 and waits.pop() == 0.5
+    assert read_status(run).code == 6 and waits.pop() == 0.5
     holder.end(lease.End(ended=True, code=75))
     (run / "segment-1").mkdir()
     (run / "segment-1" / "rank-00003.h5.tmp").write_text("not whole")
@@ -454,7 +454,7 @@ def test_who_was_taken_for_dead_ends(one_mpi: Mpi, tmp_path: Path) -> None:
     done = finish(process, 60)
     assert done.returncode == 75 and "stopped (another start has the run's folder)" in done.stdout, done.stderr
     held = json.loads((run / "lease.json").read_text())
-    expected = {"format": 1, "run_id": run_folder.run_id_of(run), "segment": 1, "ended": True, "code": 0}
+    expected = {"format": 1, "run_id": run_folder.read_run_id(run), "segment": 1, "ended": True, "code": 0}
     assert held.pop("steps") > 0 and held == expected
 
 
@@ -467,7 +467,7 @@ def test_a_start_that_was_killed_at_once_can_be_gone_on_with(
     started.mkdir()
     shutil.copy(run / "run.json", started / "run.json")
     if with_lease:
-        lease.write_lease(started, run_folder.run_id_of(started), 0)
+        lease.write_lease(started, run_folder.read_run_id(started), 0)
     done = one_mpi.run(1, *TRAIN, "--resume", str(started), "--env", "CartPole-v1", "--network", "impala")
     assert done.returncode == 2, done.stderr
     done = one_mpi.run(1, *CARTPOLE, "--total-steps", "1280", "--out", str(started))
@@ -635,7 +635,7 @@ def test_an_environment_of_a_module_is_imported_if_the_command_line_says_so(one_
 @pytest.mark.extended
 def test_a_run_that_was_killed_before_its_first_checkpoint_begins_anew(one_mpi: Mpi, run: Path) -> None:
     shutil.rmtree(run / "checkpoints")
-    lease.write_lease(run, run_folder.run_id_of(run), 0)
+    lease.write_lease(run, run_folder.read_run_id(run), 0)
     said = resume(one_mpi, run, 2)
     assert "holds no checkpoint: the run starts from scratch" in said
     table = read_run(run).table("updates")

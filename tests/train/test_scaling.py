@@ -16,16 +16,15 @@ from several import train_all
 from gala_mpi import evaluate
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.schedule import learning_rate
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
+from gala_mpi.learning.schedule import learning_rate
 from gala_mpi.runs.resume import check_changes
 from gala_mpi.runs.run_folder import saved_config
-from gala_mpi.settings.derive import for_ranks
 from gala_mpi.settings.files import load_preset
-from gala_mpi.train.control.pacing import REMEMBERED, MixPacer
-from gala_mpi.train.settings.checks import read_settings
-from gala_mpi.train.settings.defaults import for_spaces
-from gala_mpi.train.settings.scaling import budget_warning
+from gala_mpi.settings.resolve import for_ranks
+from gala_mpi.train.configure import read_settings
+from gala_mpi.train.mix_pacing import REMEMBERED, MixPacer
+from gala_mpi.train.scaling import budget_warning, for_spaces
 
 RATE = load_preset("ppo").learner.learning_rate
 
@@ -163,7 +162,8 @@ def test_a_small_value_gain_gives_a_flat_critic_beside_the_same_actor(core):
     task = Observations.of(spaces.Box(-1, 1, (3,))), Actions.of(spaces.Discrete(2))
     configs = (configured(f"--core {core} {more}", 1).policy for more in ("--initial-value-gain 0.01", ""))
     flat, plain = (
-        torch.cat([head[-1].weight for head in make_policy(config, *task, drawn_by(1)).heads]) for config in configs
+        torch.cat([head[-1].weight for head in make_policy(config, *task, parameter_generator(1)).heads])
+        for config in configs
     )
     assert torch.equal(flat[:-1], plain[:-1])
     assert [rows[-1].norm().item() for rows in (flat, plain)] == pytest.approx([0.01, 1], rel=1e-5)

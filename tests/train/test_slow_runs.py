@@ -7,8 +7,7 @@ from conftest import SUPPORT
 
 from gala_mpi.diagnostics.watch.view import number
 from gala_mpi.settings import RunConfig
-from gala_mpi.train.records.monitor import ProgressLine
-from gala_mpi.train.records.pace import SpeedEstimate
+from gala_mpi.train.progress import ProgressLine, SpeedEstimate
 
 PROGRAM = str(SUPPORT / "programs" / "chains.py")
 

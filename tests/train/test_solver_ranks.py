@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from long_runs import SIGNALLED_EARLY, assert_closed, has_rows
 
 from gala_mpi.cli.train import check
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.errors import ConfigError
-from gala_mpi.mpi.groups import groups
+from gala_mpi.mpi.collective import groups
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 
 ENV = "solvers:Solver-v0"
@@ -120,7 +120,7 @@ def test_such_a_signal_during_start_up_lets_no_rank_take_a_step(one_mpi, tmp_pat
     options = (*TRAIN[3:], *TWO, *LONG, "--out", str(tmp_path / "run"))
     done = finish(one_mpi.start(4, "-c", SIGNALLED_EARLY, *options, env=doing(), forked=True), 120)
     assert done.returncode == 75, done.stderr
-    assert status_of(tmp_path / "run").steps == 0
+    assert read_status(tmp_path / "run").steps == 0
 
 
 @pytest.mark.extended
@@ -133,7 +133,7 @@ def test_a_killed_rank_takes_its_solver_with_it_and_no_other(one_mpi: Mpi, rank:
     os.kill(rank_process(process.pid, rank), signal.SIGKILL)
     done = finish(process, 90)
     assert done.returncode != 0 and "lost: rank 1" in done.stdout, done.stderr
-    assert status_of(run).code == 3
+    assert read_status(run).code == 3
 
 
 def start(mpi: Mpi, run: Path, *args: str) -> subprocess.Popen[str]:

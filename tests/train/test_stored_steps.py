@@ -12,15 +12,15 @@ from gala_analysis import efficiency, learning_curves
 from gala_analysis.report import verdicts
 from gala_analysis.report.findings import find
 from gala_analysis.runs import read_run
-from gala_analysis.tables import tables_of
-from gala_mpi.cli import dry_run
-from gala_mpi.diagnostics.status import status_of
+from gala_analysis.tables import read_tables
+from gala_mpi.cli import train as dry_run
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.diagnostics.watch import observer
 from gala_mpi.runs import lease
-from gala_mpi.runs.checkpoint import CheckpointFolder, read_facts
+from gala_mpi.runs.checkpoint import CheckpointFolder, read_checkpoint_metadata
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.assembly.replay import TransitionLoader
 from gala_mpi.train.result import TrainResult
+from gala_mpi.train.stored_transitions import TransitionLoader
 
 # Each rank takes so many steps, which are all flushed. Then all are killed, or the disk is full from there on.
 PROGRAM = """
@@ -62,7 +62,7 @@ def quick(monkeypatch):
 
 def steps_by_each_command(run):
     (line,) = (line for line in dry_run.report(["--resume", str(run), "--dry-run"]).splitlines() if "are done" in line)
-    return {status_of(run).steps, observer.Observer(run).look(math.inf).steps, int(line.split()[1])}
+    return {read_status(run).steps, observer.Observer(run).look(math.inf).steps, int(line.split()[1])}
 
 
 @pytest.mark.extended
@@ -70,7 +70,7 @@ def steps_by_each_command(run):
 def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, mpich, tmp_path):
     run = tmp_path / "run"
     mpich.run(1, "-c", PROGRAM, "kill", "46", *SETTINGS, "--exchange", exchange, "--out", str(run))
-    assert status_of(run).state == "killed" and steps_by_each_command(run) == {46}
+    assert read_status(run).state == "killed" and steps_by_each_command(run) == {46}
     done = mpich.run(2, "-c", PROGRAM, "kill", "37", "--resume", str(run))
     assert "resumes from 46 steps" in done.stdout and steps_by_each_command(run) == {120}, done
     # The last resume has nothing newer than the first start's checkpoint.
@@ -79,7 +79,7 @@ def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, 
     done = mpich.run(2, "-c", PROGRAM, "none", "0", "--resume", str(run))
     episodes = 4 + 2 * 3 + 2 * 4
     assert "resumes from 120 steps" in done.stdout and "are lost" not in done.stdout, done
-    assert read_facts(CheckpointFolder(run, 0).newest_first()[0]).episodes == 4 + 3 + 4
+    assert read_checkpoint_metadata(CheckpointFolder(run, 0).newest_first()[0]).episodes == 4 + 3 + 4
     if exchange == "gossip":
         assert f"over {episodes} episodes" in done.stdout
 
@@ -87,7 +87,7 @@ def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, 
     curve = learning_curves.curve(found, 100)
     assert len(curve) == episodes and curve["agent_steps"].iat[-1] == 200
     assert curve["agent_steps"].is_monotonic_increasing and curve["updates"].is_monotonic_increasing
-    (converted,) = (table for table in tables_of(found) if table.name == "episodes")
+    (converted,) = (table for table in read_tables(found) if table.name == "episodes")
     assert sum(part.rows for part in converted.parts) == episodes
     times_s = found.table("progress", void=True).groupby("segment")["time_s"]
     assert [segment.resumed["time_s"] for segment in found.segments[1:]] == times_s.max().tolist()[:2]
@@ -112,12 +112,12 @@ def test_a_full_disk_is_named_at_the_end_and_at_the_resume(mpich, tmp_path):
     done = mpich.run(2, "-c", PROGRAM, "full", "25", *SETTINGS, "--out", str(run))
     assert done.returncode == 5 and "ranks 0-1 could not write 150 transitions" in done.stdout, done
     assert "finished, but not all was written: 200 steps" in done.stdout
-    assert status_of(run).code == 5 and steps_by_each_command(run) == {50}
+    assert read_status(run).code == 5 and steps_by_each_command(run) == {50}
     done = mpich.run(1, "-c", PROGRAM, "none", "0", "--resume", str(run), "--time-limit-s", "1e-6")
     (warning,) = (line for line in done.stdout.splitlines() if "150 steps of the last start are lost" in line)
     assert "disk" in warning and "--checkpoint-every-s" not in warning
     assert len(read_run(run).table("episodes")) == 4
-    assert status_of(run).state == observer.Observer(run).look(math.inf).state == "time limit reached"
+    assert read_status(run).state == observer.Observer(run).look(math.inf).state == "time limit reached"
     assert verdicts.ended(find(read_run(run), "run")).head == "Time limit reached"
 
 

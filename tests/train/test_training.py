@@ -207,7 +207,7 @@ def test_auto_chooses_a_topology_says_and_records_it_and_chooses_anew_for_anothe
 SHORT_RING = """
 import sys
 from gala_mpi.cli import main as cli
-from gala_mpi.gossip.topology import topology
+from gala_mpi.gossip import topology
 topology.RING_WARNING_FROM = 2
 cli.main()
 """
@@ -226,9 +226,9 @@ from dataclasses import replace
 from mpi4py import MPI
 from gala_mpi.settings import ExchangeConfig, LearnerConfig, TrainConfig
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.learning.algorithms.schedule import learning_rate
-from gala_mpi.train.settings.scaling import ranks_that_count
-from gala_mpi.gossip.topology.mixing import effective_neighbours
+from gala_mpi.learning.schedule import learning_rate
+from gala_mpi.train.scaling import ranks_that_count
+from gala_mpi.gossip.effective_neighbours import effective_neighbours
 
 def rate(scaling, exchange, topology, most=None):
     learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)

@@ -13,19 +13,19 @@ from gala_analysis.curves import curves
 from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
 from gala_mpi.diagnostics.watch.observer import Observer
-from gala_mpi.envs.environments import Step
+from gala_mpi.envs.simulators import Step
 from gala_mpi.evaluation import episodes
 from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read, read_facts
+from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read, read_checkpoint_metadata
 
 PROGRAM = """
 import json, shutil, gala_mpi
 from mpi4py import MPI
-from gala_mpi.envs.environments import Step
+from gala_mpi.envs.simulators import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.evaluation import episodes
-from gala_mpi.train.rank import Position
-from gala_mpi.train.control.tally import RankRecorder
+from gala_mpi.train.rank_state import Position
+from gala_mpi.train.recording import RankRecorder
 episodes.LONGEST_EPISODE, rank = 50, MPI.COMM_WORLD.rank
 
 def train(name, env, steps, given, **more):
@@ -128,7 +128,7 @@ def test_statistics_of_centred_rewards_carry_over_if_they_fit(reward, kept):
 def test_a_crash_is_no_cheap_episode(runs):
     assert result_of(runs / "crashes") == {"mean": -1, "stopped": None, "scores": []}
     assert set(read_run(runs / "crashes").table("episodes")["episode_return"]) == {-1}
-    assert [read_facts(path).best_return for path in (runs / "crashes").rglob(BEST)] == [-1, -1]
+    assert [read_checkpoint_metadata(path).best_return for path in (runs / "crashes").rglob(BEST)] == [-1, -1]
 
 
 @pytest.mark.extended

@@ -16,7 +16,7 @@ from conftest import SUPPORT, Mpi, finish, rank_process
 from long_runs import assert_closed
 
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
-from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, let_go, log_error, summary, user_code
+from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, log_error, restore_exit, summary, user_code
 
 TRAIN = ("-m", "gala_mpi", "train", "--env", "tasks:Task-v0", "--simulators", "4")
 SHORT, LONG = ("--total-steps", "4000"), ("--total-steps", "1_000_000_000")
@@ -49,7 +49,7 @@ def test_other_errors_stay_as_they_are_with_the_place_beside_them() -> None:
 def test_the_end_of_a_process_is_an_error_within_and_its_own_without() -> None:
     with pytest.raises(EndedProgramError), user_code(lambda: "simulator 0"):
         os._exit(0)
-    let_go()
+    restore_exit()
     assert os._exit is END_OF_PROCESS
     with user_code(lambda: "simulator 0"):
         # A child of fork, as multiprocessing makes them, ends as it means to.

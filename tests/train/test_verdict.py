@@ -6,13 +6,12 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from gala_mpi.envs.environments import Episode
-from gala_mpi.runs.checkpoint import BEST, read_facts
+from gala_mpi.envs.simulators import Episode
+from gala_mpi.runs.checkpoint import BEST, read_checkpoint_metadata
 from gala_mpi.runs.trend import best_before_fall
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.train.evaluation.stages import ReturnStages
-from gala_mpi.train.evaluation.verdict import merged_stages
-from gala_mpi.train.rank import StartingPoint
+from gala_mpi.train.rank_state import StartingPoint
+from gala_mpi.train.verdict import ReturnStages, merged_stages
 
 PROGRAM = """
 import gala_mpi
@@ -109,7 +108,7 @@ def test_every_algorithm_keeps_the_policy_of_its_peak_from_the_episodes_of_all_r
     for name in ("ppo", "sac", "model-based"):
         assert re.search(r"^below its best: .* training episodes, .* take the best policy$", said[name], re.M), name
         (best,) = (tmp_path / name).rglob(BEST)
-        assert 24 <= read_facts(best).agent_steps <= 72
+        assert 24 <= read_checkpoint_metadata(best).agent_steps <= 72
     assert "below its best" not in said["rising"] and not list((tmp_path / "rising").rglob(BEST))
     assert re.search(r"^below its best: .* before the resume", said["resumed"], re.M)
 

@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.wording import Verdict
-from gala_mpi.runs.comparisons import BETTER
-from gala_mpi.runs.condition_tests import UNSEEN
+from gala_mpi.runs.evaluations import BETTER, UNSEEN
 
 AGAIN = "Run gala-mpi eval with --baseline."
 

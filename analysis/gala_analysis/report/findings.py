@@ -22,19 +22,24 @@ from gala_analysis import consensus, efficiency, gradients, health, learning_cur
 from gala_analysis.runs import Run
 from gala_analysis.user_metrics import by_metric
 from gala_mpi.episode_means import WINDOW
-from gala_mpi.errors import UsageError
+from gala_mpi.errors import EXIT_HELD, UsageError
 from gala_mpi.evaluation.choice import Choice, choose
-from gala_mpi.exit_codes import EXIT_HELD
 from gala_mpi.files import first_line
-from gala_mpi.runs.comparable import OF_ATARI
-from gala_mpi.runs.comparisons import COMPARISONS_FILE, Comparison, checkpoints_mark, read_comparisons
-from gala_mpi.runs.condition_tests import ConditionTest
-from gala_mpi.runs.growing_file import left_open
+from gala_mpi.runs.evaluations import (
+    COMPARISONS_FILE,
+    Comparison,
+    ConditionTest,
+    StressTest,
+    T,
+    checkpoints_mark,
+    read_comparisons,
+    read_test,
+)
+from gala_mpi.runs.json_files import PREDICTION_FILE, StoredPrediction, read_prediction
 from gala_mpi.runs.lease import End, LeaseError, Pulse
 from gala_mpi.runs.outcome import Outcome
-from gala_mpi.runs.prediction import PREDICTION_FILE, StoredPrediction, read_prediction
-from gala_mpi.runs.reader import RunError, read_metrics_file
-from gala_mpi.runs.stress_tests import StressTest, T, read_test
+from gala_mpi.runs.reader import RunError, left_open, read_metrics_file
+from gala_mpi.runs.stored_settings import OF_ATARI
 
 WHEN = ("time_s", "update")
 INTERVALS = 120

@@ -13,7 +13,7 @@ from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_
 from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
 from gala_mpi.runs.reader import RunError
 from gala_mpi.runs.trend import Sample, Trend, standard_deviation, trend
-from gala_mpi.units import count_of, rounded
+from gala_mpi.units import format_count, rounded
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
 FEWEST_UPDATES = 25
@@ -54,12 +54,12 @@ def _by_returns(findings: Findings) -> Verdict:
     above = full[full["mean_return"] >= threshold]
     if above.empty:
         best = full.loc[full["mean_return"].idxmax()]
-        episodes = count_of(best["episodes_in_window"], "episode")
+        episodes = format_count(best["episodes_in_window"], "episode")
         how = f"not reached: the best mean of {episodes} is {best['mean_return']:,g}"
     else:
         first = above.iloc[0]
-        episodes = count_of(first["episodes_in_window"], "episode")
-        how = f"reached after {count_of(first['agent_steps'], 'step')} (mean of {episodes})"
+        episodes = format_count(first["episodes_in_window"], "episode")
+        how = f"reached after {format_count(first['agent_steps'], 'step')} (mean of {episodes})"
         how += "" if end >= threshold else ", but the final mean is below it"
     if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
         verdict = Verdict("good", "It meets the reward threshold", verdict.more)
@@ -76,7 +76,7 @@ def _by_fewer_episodes(findings: Findings, early: Verdict) -> Verdict:
     last = curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
-    episodes = count_of(last, "episode")
+    episodes = format_count(last, "episode")
     return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {episodes}.")
 
 

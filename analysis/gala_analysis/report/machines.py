@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from gala_analysis.runs import Run
-from gala_mpi.runs.private_values import Redactor
 from gala_mpi.runs.reader import DamagedError, read_metrics_file
+from gala_mpi.runs.stored_settings import Redactor
 
 # What says nothing of a machine, or is shown elsewhere.
 ELSEWHERE = {"schema", "run_id", "rank", "size", "env_id", "config", "t0", "segment", "started", "resumed"}

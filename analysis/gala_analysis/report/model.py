@@ -9,7 +9,7 @@ import numpy as np
 from gala_analysis.report.findings import Findings
 from gala_analysis.report.series import Figure, lines, places
 from gala_analysis.report.wording import TOO_EARLY, Verdict
-from gala_mpi.runs.prediction import Course
+from gala_mpi.runs.json_files import PredictedSignal
 from gala_mpi.signals import printable
 
 # The limits of the errors, where 1 is as bad as a guess without a model.
@@ -64,7 +64,7 @@ def panels(findings: Findings) -> list[Figure | None]:
     return made
 
 
-def _domain(signal: Course) -> list[float]:
+def _domain(signal: PredictedSignal) -> list[float]:
     """Let the axis span at least the signal's deviation, so that a tiny error of a calm signal does not fill it."""
     values = np.array([*signal.real, *signal.predicted])
     reach = AXIS_ROOM * max(float(np.ptp(values)), signal.deviation) / 2

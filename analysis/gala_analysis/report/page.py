@@ -27,7 +27,7 @@ from gala_analysis.throughput import STRAGGLES, speed
 from gala_analysis.user_metrics import MEANINGS, PANELS
 from gala_mpi.episode_means import coverage
 from gala_mpi.runs.reader import RunError
-from gala_mpi.units import count_of, legible, rounded
+from gala_mpi.units import format_count, legible, rounded
 
 HERE = files(__package__)
 LIBRARIES = ("d3.min.js", "plot.umd.min.js")
@@ -133,7 +133,7 @@ def _measures(findings: Findings) -> Iterator[tuple[str, str]]:
         caveat = " (provisional)" * bool(last["provisional"])
         yield "episodes", f"{last['episodes']:,}"
         yield (
-            f"mean return, last {count_of(last['episodes_in_window'], 'episode')}",
+            f"mean return, last {format_count(last['episodes_in_window'], 'episode')}",
             rounded(last["mean_return"]) + caveat,
         )
         if findings.curve["decisive"].any():

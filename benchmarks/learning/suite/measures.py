@@ -41,7 +41,7 @@ import pandas as pd
 
 from gala_analysis import ball, consensus, gradients, runs
 from gala_analysis.learning_curves import total
-from gala_mpi.diagnostics.topology.measures import gap_of
+from gala_mpi.diagnostics.topology_measures import gap_from_moduli
 from suite.results import Run
 
 EPISODES = 100
@@ -103,5 +103,5 @@ def _measure_ball(stored: runs.Run) -> dict[str, float]:
         period = np.eye(stored.size)
         for weights in rounds:
             period = (weights.toarray() + np.diag(1 - weights.sum(axis=1))) @ period
-        measures["gap"] = gap_of(np.abs(np.linalg.eigvals(period)), len(rounds))
+        measures["gap"] = gap_from_moduli(np.abs(np.linalg.eigvals(period)), len(rounds))
     return measures

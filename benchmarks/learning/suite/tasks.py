@@ -27,10 +27,10 @@ from filelock import FileLock
 from harness.launch import ROOT
 
 from gala_mpi.envs.instance import Instance
-from gala_mpi.envs.solvers.solver_env import SolverEnv
-from gala_mpi.envs.solvers.solver_process import SolverProcess
+from gala_mpi.envs.solvers.env import SolverEnv
+from gala_mpi.envs.solvers.process import SolverProcess
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import load_task
+from gala_mpi.plants.task import load_task
 from suite.plants import Array
 
 FIRST_SEED = 10_000

@@ -18,15 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
+from gala_mpi.diagnostics.deadline import Deadline, Messenger, Tag, check_deadline, is_stray
 from gala_mpi.diagnostics.doctor import exchange, gpu_checks, links, node_checks
-from gala_mpi.diagnostics.doctor.peers import Deadline, Messenger, Tag, check_deadline, is_stray
-from gala_mpi.errors import ConfigError, UsageError, at_home
-from gala_mpi.exit_codes import EXIT_ERROR, EXIT_OK
+from gala_mpi.errors import EXIT_ERROR, EXIT_OK, ConfigError, UsageError, at_home
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called, make_topology, with_edges
 from gala_mpi.mpi.room import place_of_windows, room
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, merge
-from gala_mpi.train.machine.libraries import check_windows
-from gala_mpi.train.machine.storage import shared_memory
+from gala_mpi.train.preflight import FAIL, OK, WARN, Finding, check_windows, merge, shared_memory
 from gala_mpi.units import spans
 
 if TYPE_CHECKING:
@@ -211,7 +208,7 @@ class Examination:
 
     def _window_bytes(self, ranks: Sequence[int]) -> int:
         """Return the memory that gossip of float32 parameters needs for the windows of `ranks`."""
-        from gala_mpi.gossip.transport.mailboxes import gossip_bytes
+        from gala_mpi.gossip.delivery import gossip_bytes
 
         # Without threads in MPI, all messages go inline.
         sources = Counter(

@@ -14,8 +14,7 @@ import psutil
 
 from gala_mpi.files import first_line
 from gala_mpi.gossip.cuda import put_probe
-from gala_mpi.train.machine.devices import kernel_fault
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
+from gala_mpi.train.preflight import FAIL, OK, WARN, Finding, gpu_kernel_error
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -34,7 +33,7 @@ def check_gpus(ranks: tuple[int, ...]) -> list[Finding]:
     present = gpus_present(Path("/dev"))
     usable = torch_devices() if present else 0
     # This rank's GPU alone: in exclusive mode a context on another would lock out the rank that it belongs to.
-    if usable and (fault := kernel_fault(0)):
+    if usable and (fault := gpu_kernel_error(0)):
         return [Finding("gpu.devices", FAIL, *fault, {"present": present, "usable": 0}, ranks)]
     return judge_gpus(present, usable, ranks)
 
@@ -99,7 +98,7 @@ def assigned_gpu(local_rank: int) -> Device | None:
 
     from gala_mpi.gossip.cuda.driver import gpu_at
 
-    if fault := kernel_fault(local_rank % usable):
+    if fault := gpu_kernel_error(local_rank % usable):
         raise RuntimeError("; ".join(fault))
     return gpu_at(torch.device("cuda", local_rank % usable))
 
@@ -120,8 +119,7 @@ def try_gpu_links(comm: Intracomm, graph: Topology, local_rank: int) -> tuple[st
     or an empty string where they do.
     """
     from gala_mpi.gossip.cuda.device_slots import DeviceSlots
-    from gala_mpi.gossip.transport.mailboxes import Mailboxes
-    from gala_mpi.gossip.transport.progress_thread import ProgressThread
+    from gala_mpi.gossip.delivery import Mailboxes, ProgressThread
 
     progress_thread = ProgressThread(comm)
     mailboxes = Mailboxes(comm, progress_thread, graph, TRIED_BYTES)

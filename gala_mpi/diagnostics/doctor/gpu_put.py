@@ -20,21 +20,20 @@ import torch
 from gala_mpi.diagnostics.doctor.gpu_checks import gpu_or_lack
 from gala_mpi.errors import ConfigError, check_writable, reaching
 from gala_mpi.files import first_line, write_new_file
-from gala_mpi.gossip.cuda.device_put import DevicePuts
+from gala_mpi.gossip.cuda.device_traffic import DevicePuts
 from gala_mpi.gossip.cuda.driver import Device
 from gala_mpi.gossip.cuda.put_probe import VARIABLE, circumstances
-from gala_mpi.gossip.membership.news import Standbys
-from gala_mpi.gossip.transport.mailboxes import Mailboxes
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
+from gala_mpi.gossip.delivery import Mailboxes, ProgressThread
+from gala_mpi.gossip.membership_rules import Standbys
 from gala_mpi.mpi.collective import first_failure, on_first_rank
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Bytes
-from gala_mpi.train.machine.findings import FAIL, OK, Finding
+from gala_mpi.train.preflight import FAIL, OK, Finding
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.diagnostics.doctor.peers import Deadline
+    from gala_mpi.diagnostics.deadline import Deadline
 
 OPTION = "probe_gpu_put"
 # Libraries have other protocols for small messages than for large ones.

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from gala_mpi.diagnostics.doctor.peers import Messenger, Tag
+from gala_mpi.diagnostics.deadline import Messenger, Tag
 from gala_mpi.mpi.library import family
-from gala_mpi.mpi.threads import join_fully
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding
-from gala_mpi.units import in_units
+from gala_mpi.mpi.waiting import join_fully
+from gala_mpi.train.preflight import FAIL, OK, WARN, Finding
+from gala_mpi.units import format_bytes
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -118,7 +118,7 @@ def no_room(findings: Iterable[Finding], edges: Iterable[Edge], nodes: Sequence[
         if finding.check == "memory.shm" and finding.values:
             need = 1.1 * (PAYLOAD_AT + PAYLOAD_BYTES) * sum(target in finding.ranks for target, _ in ends)
             if need > finding.values.get("free_bytes", 0):
-                return f"/dev/shm has no room for the {in_units(need)} that this takes"
+                return f"/dev/shm has no room for the {format_bytes(need)} that this takes"
     return ""
 
 

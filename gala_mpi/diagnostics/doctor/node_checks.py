@@ -21,11 +21,26 @@ from gala_mpi.mpi.library import family, netmod, netmods
 from gala_mpi.mpi.room import SHARED_MEMORY, Room, room
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.self_check import REBUILD, describe, wrong_kernels
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, merge
-from gala_mpi.train.machine.libraries import Launch, launch, singletons, thread_level
-from gala_mpi.train.machine.placement import Placed, bindings, by_node, placed, share
-from gala_mpi.train.machine.storage import file_owner, judge_room, not_shared
-from gala_mpi.units import in_units
+from gala_mpi.train.preflight import (
+    FAIL,
+    OK,
+    WARN,
+    Finding,
+    Launch,
+    RankPlacement,
+    bindings,
+    by_node,
+    file_owner,
+    judge_room,
+    launch,
+    merge,
+    not_shared,
+    placed,
+    share,
+    singletons,
+    thread_level,
+)
+from gala_mpi.units import format_bytes
 
 PACKAGES = ("gala-mpi", "torch", "mpi4py", "h5py", "numpy", "ale-py")
 ROWS = 100
@@ -41,7 +56,7 @@ APPEARS_WITHIN_S = 3.0
 class RankInfo:
     """What a rank knows of itself."""
 
-    placement: Placed
+    placement: RankPlacement
     thread_level: str
     library: str
     versions: dict[str, str]
@@ -115,7 +130,7 @@ def check_signals(library: str, environ: Mapping[str, str]) -> list[Finding]:
     return [Finding("ranks.signals", WARN, message, "start with mpiexec.hydra in place of mpirun")]
 
 
-def check_threads(places: Sequence[Placed]) -> list[Finding]:
+def check_threads(places: Sequence[RankPlacement]) -> list[Finding]:
     """Warn if OMP_NUM_THREADS asks for more threads than a rank has cores."""
     findings = []
     for ranks in by_node(places):
@@ -171,7 +186,7 @@ def check_leftovers(space: Room | None, ranks: tuple[int, ...], place: Path = SH
         return []
     total = sum(map(sum, owners.values()))
     whose = ", ".join(f"{len(sizes)} of {owner}" for owner, sizes in sorted(owners.items()))
-    message = f"killed runs have left {in_units(total)} in {place} ({whose})"
+    message = f"killed runs have left {format_bytes(total)} in {place} ({whose})"
     much = space is None or total > LEFTOVER_SHARE * space.total
     fix = (
         f"as their owner, with no run on this node: rm {' '.join(f'{place}/{name}*' for name in SEGMENT_PREFIXES)}"

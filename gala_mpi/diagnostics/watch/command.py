@@ -1,24 +1,56 @@
-"""The command `gala-mpi watch`: waits for a run to begin, and then shows it on a terminal or prints lines."""
+"""The command `gala-mpi watch`: waits for a run to begin, and then shows it on a terminal or prints lines.
+
+Asks the machine's scheduler whether a job is still to begin.
+"""
 
 from __future__ import annotations
 
+import getpass
 import importlib.util
 import math
 import os
+import subprocess
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from gala_mpi import output
-from gala_mpi.diagnostics.watch.lines import event_lines, status_line, table_lines
 from gala_mpi.diagnostics.watch.observer import RUN, Observer
-from gala_mpi.diagnostics.watch.scheduler import has_queued_job
-from gala_mpi.diagnostics.watch.view import Event, View
-from gala_mpi.errors import ConfigError, UsageError, at_home
-from gala_mpi.exit_codes import EXIT_OK
+from gala_mpi.diagnostics.watch.view import Event, View, event_lines, status_line, table_lines
+from gala_mpi.errors import EXIT_OK, ConfigError, UsageError, at_home
 from gala_mpi.runs.run_folder import RUN_FILE, SCRATCH
-from gala_mpi.settings.marks import Positional
+from gala_mpi.settings.schema import Positional
 from gala_mpi.units import duration
+
+ANSWER_WITHIN_S = 30.0
+
+
+def has_queued_job() -> bool:
+    """Return whether Slurm, PBS or LSF lists a waiting job of this user. One that does not answer may have one."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        return False
+    commands = (
+        ["squeue", "--noheader", "--user", user, "--states", "PENDING,CONFIGURING"],
+        ["qselect", "-u", user, "-s", "QHW"],
+        ["bjobs", "-u", user, "-p"],
+    )
+    return any(map(_lists_a_job, commands))
+
+
+def _lists_a_job(command: list[str]) -> bool:
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=ANSWER_WITHIN_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        return True
+    except OSError:
+        return False
+    # A job has a number, which a line such as "No pending job found" has not.
+    return any(character.isdigit() for character in done.stdout.decode(errors="replace"))
+
 
 HELP = """Monitor a run, from any machine that sees its folder: gala-mpi watch runs/pong
 

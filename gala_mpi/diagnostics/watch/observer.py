@@ -16,7 +16,6 @@ from pathlib import Path
 
 import numpy as np
 
-from gala_mpi.diagnostics.watch.course import CurvePoints
 from gala_mpi.diagnostics.watch.view import (
     ENDED,
     LOOKING,
@@ -25,6 +24,7 @@ from gala_mpi.diagnostics.watch.view import (
     SILENT,
     STARTING,
     UNREADABLE,
+    CurvePoints,
     Event,
     RankView,
     View,
@@ -35,11 +35,11 @@ from gala_mpi.runs.checkpoint import ranks_with_checkpoints
 from gala_mpi.runs.lease import LEASE_FILE, WAIT_S, End, LeaseError, Pulse
 from gala_mpi.runs.outcome import Outcome, counted_steps
 from gala_mpi.runs.reader import NewerRunError, Rows, RunError
-from gala_mpi.runs.run_folder import config_file, metrics_files, run_id_of, saved_config, stored_rank_file
+from gala_mpi.runs.run_folder import config_file, metrics_files, read_run_id, saved_config, stored_rank_file
 from gala_mpi.runs.summary import RankSummary, sample_history, summarise_rank
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.environment import info_keys
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 
 RUN = "RUN"
 # A run that was seen to be running counts as killed after this long without a touch of its lease.
@@ -212,7 +212,7 @@ class Observer:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._name = folder.resolve().name
-        run_id_of(folder, RUN)
+        read_run_id(folder, RUN)
         try:
             self._pulse = Pulse(folder)
         except LeaseError as error:
@@ -412,7 +412,7 @@ class Observer:
         returns = pooled(summary.means[0] for summary in present.values())
         sketches = {rank: summary.sketches for rank, summary in present.items()}
         distances = consensus_distances(sketches, config.record.sketch_every_s)
-        task = count_of(len(self._ranks), "rank") if self._ranks else "no rank has begun yet"
+        task = format_count(len(self._ranks), "rank") if self._ranks else "no rank has begun yet"
         if self._configured:
             start = f", start {self._segment + 1}" if self._segment else ""
             task = f"{config.environment.env}, {task}, {config.exchange.exchange}{start}"

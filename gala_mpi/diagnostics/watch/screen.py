@@ -1,11 +1,14 @@
-"""A run on a terminal: curves, a table of its ranks, and what has happened. With Textual."""
+"""A run on a terminal: curves, a table of its ranks, and what has happened. With Textual.
+
+Curves and bars of characters, for a terminal.
+"""
 
 from __future__ import annotations
 
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from rich.text import Text
@@ -18,9 +21,6 @@ from textual.screen import ModalScreen
 from textual.widget import Widget
 from textual.widgets import DataTable, Footer, Static
 
-from gala_mpi.diagnostics.watch.course import Numbers, means
-from gala_mpi.diagnostics.watch.drawing import area, bar
-from gala_mpi.diagnostics.watch.lines import cells
 from gala_mpi.diagnostics.watch.view import (
     ENDED,
     LOST,
@@ -29,12 +29,39 @@ from gala_mpi.diagnostics.watch.view import (
     STARTING,
     UNREADABLE,
     Event,
+    Numbers,
     RankView,
     View,
+    cells,
     clock,
+    means,
     number,
 )
 from gala_mpi.units import steps_of_budget
+
+EIGHTHS = " ▁▂▃▄▅▆▇█"
+
+
+def area(values: Sequence[float], height: int, low: float, high: float) -> list[str]:
+    """Draw the area under a curve as lines of characters, from the top.
+
+    Args:
+        values: One for each column.
+        height: The number of lines.
+        low: The value of an empty column.
+        high: The value of a full column.
+    """
+    scale = height * 8 / (high - low) if high > low else 0.0
+    # The lowest value is seen too.
+    levels = [max(round((value - low) * scale), 1) for value in values]
+    return ["".join(EIGHTHS[min(max(level - 8 * row, 0), 8)] for level in levels) for row in reversed(range(height))]
+
+
+def bar(share: float, width: int) -> tuple[str, str]:
+    """Draw a bar of progress as two texts: what is done, and the rest."""
+    done = round(min(max(share, 0.0), 1.0) * width)
+    return "━" * done, "─" * (width - done)
+
 
 GREEN = "#5fc98a"
 YELLOW = "#e5c454"

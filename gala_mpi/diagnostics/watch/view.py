@@ -1,13 +1,68 @@
-"""What is shown of a run: made by `observer`, drawn by `screen`, `lines` and nobody else."""
+"""What is shown of a run: made by `observer`, drawn by `screen`, `lines` and nobody else.
+
+A number over the whole run, in few points, however long it lasts.
+
+A run in plain text: a line of how it stands, and a table of its ranks.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 
-from gala_mpi.diagnostics.watch.course import Numbers
-from gala_mpi.units import count_of, legible, spans
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi.units import format_count, legible, spans, steps_of_budget
+
+Numbers = npt.NDArray[np.float64]
+MOST_POINTS = 2048
+
+
+class CurvePoints:
+    """Points (time_s, value) in any order. Of more than MOST_POINTS some are forgotten, of all times alike."""
+
+    def __init__(self) -> None:
+        self._points: list[tuple[float, float]] = []
+
+    def add(self, points: Iterable[tuple[float, float]]) -> None:
+        """Add points; those without a finite value are left out."""
+        self._points += [point for point in points if np.isfinite(point).all()]
+        if len(self._points) > MOST_POINTS:
+            points = self.points()
+            _, firsts = np.unique(_parts(points[:, 0], MOST_POINTS // 2), return_index=True)
+            self._points = [(time_s, value) for time_s, value in points[firsts].tolist()]
+
+    def points(self) -> Numbers:
+        """Return all points, (n, 2), in the order of time."""
+        return np.array(sorted(self._points), float).reshape(-1, 2)
+
+
+def _parts(times: Numbers, count: int) -> npt.NDArray[np.int64]:
+    """Return in which of `count` equal parts of their span each of some ascending times lies."""
+    share = (times - times[0]) / max(times[-1] - times[0], 1e-9)
+    parts: npt.NDArray[np.int64] = np.minimum(share * count, count - 1).astype(np.int64)
+    return parts
+
+
+def means(points: Numbers, count: int) -> list[float]:
+    """Average the points in each of `count` equal parts of the time. A part without a point repeats the one before.
+
+    Without points, the list is empty.
+    """
+    if not len(points):
+        return []
+    times, values = points.T
+    part = _parts(times, count)
+    sums = np.bincount(part, values, count)
+    counts = np.bincount(part, minlength=count)
+    # The first part has the first point.
+    last = np.maximum.accumulate(np.where(counts > 0, np.arange(count), 0))
+    averages: list[float] = (sums[last] / counts[last]).tolist()
+    return averages
+
 
 # The states of a rank.
 RUNNING = "running"
@@ -81,7 +136,7 @@ class View:
     @property
     def episodes_text(self) -> str:
         """What the mean return covers."""
-        return f"{count_of(self.episodes, 'episode')}{' (provisional)' * self.provisional}"
+        return f"{format_count(self.episodes, 'episode')}{' (provisional)' * self.provisional}"
 
     @property
     def metrics_text(self) -> str:
@@ -113,3 +168,59 @@ def number(value: float, digits: int = 0) -> str:
 def clock(seconds: float) -> str:
     """Format hours, minutes and seconds, or a dash if they are not known."""
     return str(timedelta(seconds=round(seconds))) if 0 <= seconds < 1e9 else "-"
+
+
+NAMES = ("rank", "state", "steps/s", "return", "staleness", "distance", "node")
+
+
+def cells(rank: RankView) -> tuple[str, ...]:
+    """Format a rank's line, in the order of NAMES."""
+    return (
+        str(rank.rank),
+        rank.state,
+        number(rank.steps_per_s),
+        number(rank.mean_return, 2),
+        number(rank.staleness),
+        number(rank.distance, 3),
+        rank.node,
+    )
+
+
+def status_line(view: View) -> str:
+    """Say in one line how the run stands."""
+    mean = legible(view.mean_return, 2, commas=False)
+    returns_text = f"mean return {mean} over {view.episodes_text}" if view.episodes else "no episode since this start"
+    running = sum(rank.state == RUNNING for rank in view.ranks)
+    parts = [
+        clock(view.time_s),
+        view.state,
+        steps_of_budget(view.steps, view.total_steps),
+        *([] if view.over else [f"{number(view.steps_per_s)} steps/s", view.left_text]),
+        returns_text,
+        *([view.metrics_text] if view.metrics else []),
+        *(
+            []
+            if view.over
+            else [f"{running} of {len(view.ranks)} {'rank runs' if len(view.ranks) == 1 else 'ranks run'}"]
+        ),
+    ]
+    return "  |  ".join(parts)
+
+
+def event_lines(events: tuple[Event, ...]) -> Iterator[str]:
+    """Yield a line for each event."""
+    return (f"{clock(event.time_s)}  |  {event.text}" for event in events)
+
+
+def table_lines(view: View) -> Iterator[str]:
+    """Yield the run's state, its events, and a table of its ranks."""
+    yield f"{view.name}: {view.task}"
+    yield status_line(view)
+    yield from event_lines(view.events)
+    rows = [NAMES, *map(cells, view.ranks)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        texts = zip(NAMES, row, widths, strict=True)
+        yield "  ".join(
+            f"{text:{'<' if name in ('state', 'node') else '>'}{width}}" for name, text, width in texts
+        ).rstrip()

@@ -2,28 +2,168 @@
 
 Without workers they step by a vector entry point of their own if they have one, else one after the other. Those of
 Gymnasium's classic control always go one after the other, so that their state can be saved.
+
+The names of environments in Python: a Gymnasium id, `module:Id-v0`, or `module:callable`.
+
+MinAtar's games: Gymnasium environments that need to be registered, and to be given a step limit.
+
+Environments in Python that are MPI programs: a group of --ranks-per-simulator ranks runs each simulator.
+
+`train.solver_ranks` forms the groups, and has all ranks of one repeat the calls of its first.
 """
 
 from __future__ import annotations
 
+import contextlib
+import difflib
+import functools
+import importlib.util
+import inspect
 import logging
+import re
+import shutil
+import sys
+from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
+from pathlib import PurePath
 from typing import Any
 
 import gymnasium
 from gymnasium.envs.registration import EnvSpec
 
-from gala_mpi.envs.atari.ids import current_id, preprocessing_settings
+from gala_mpi.envs import agents as pettingzoo
 from gala_mpi.envs.instance import making
-from gala_mpi.envs.kinds.kind import CALLS_MPI, EnvInfo, Group, Kind, Traits, instance_options, training_conditions
-from gala_mpi.envs.kinds.python_names import check_name, find_spec, make_named
+from gala_mpi.envs.kinds.atari import current_id, preprocessing_settings
+from gala_mpi.envs.kinds.kind import (
+    CALLS_MPI,
+    EnvInfo,
+    Group,
+    Kind,
+    Traits,
+    instance_options,
+    make_serial_vector,
+    make_wrapped,
+    training_conditions,
+)
 from gala_mpi.envs.own_vector import OwnVectorEnv
-from gala_mpi.envs.rows import RowVectorEnv
-from gala_mpi.envs.simulator_state import SAVABLE
+from gala_mpi.envs.serial_vector import SAVABLE, SerialVectorEnv
+from gala_mpi.envs.spaces import SpaceError
+from gala_mpi.envs.vector import OLD_GYM, RowVectorEnv
+from gala_mpi.envs.wrappers import adapt_resets
 from gala_mpi.errors import ConfigError
+from gala_mpi.files import first_line
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.settings.keywords import has_placeholder
-from gala_mpi.user_code import EndedProgramError, SimulatorError
+from gala_mpi.settings.env_kwargs import has_placeholder
+from gala_mpi.user_code import EndedProgramError, SimulatorError, import_named, provided
+
+# Families whose simulators come with an extra: where Gymnasium has them, the module that they need, and the extra.
+EXTRAS = {"gymnasium.envs.box2d": ("Box2D", "box2d"), "gymnasium.envs.mujoco": ("mujoco", "mujoco")}
+VERSION = re.compile(r"-v\d+$")
+OWN = "name your own as module:Id-v0 (the module calls gymnasium.register), module:Class or module:function"
+
+
+def check_name(env: str) -> None:
+    """Import the module that `env` names. Raises ConfigError, with the remedy, if it names no environment."""
+    module, colon, name = env.rpartition(":")
+    if not colon and name.endswith(".py"):
+        stem = PurePath(name).stem
+        hint = f"from its folder, give {stem}:Id-v0 (a registered id), {stem}:Class or {stem}:function"
+        raise ConfigError.because("env", f"{env!r} is a file; {hint}")
+    pettingzoo.check_installed(env)
+    if colon and provided(env) is None:
+        import_named("env", env, module)
+    if _factory(env) is not None:
+        return
+    try:
+        entry = str(gymnasium.spec(name).entry_point)
+    except (gymnasium.error.Error, ModuleNotFoundError) as error:
+        raise _unknown(env, error) from error
+    for family, (needed, extra) in EXTRAS.items():
+        if entry.startswith(family) and importlib.util.find_spec(needed) is None:
+            raise ConfigError.because("env", f"{env} requires {needed}: pip install 'gala-mpi[{extra}]'")
+
+
+def _unknown(env: str, error: Exception) -> ConfigError:
+    module, colon, name = env.rpartition(":")
+    old = getattr(sys.modules.get("gym.envs.registration"), "registry", {})
+    if name in getattr(old, "env_specs", old):
+        return ConfigError.because("env", f"{name} is registered with gym, not with Gymnasium; {OLD_GYM}")
+    if shutil.which(env.partition(" ")[0], path="."):
+        return ConfigError.because("env", f"{env!r} is a program; give a solver as --env-command")
+    if like := _like(name, pettingzoo.registered_ids() if colon else ()):
+        return ConfigError("env", env, like)
+    if pettingzoo.seems_meant(env):
+        return ConfigError.because("env", f"{name!r} is not a Gymnasium id; {pettingzoo.NAMING}")
+    if not colon:
+        return ConfigError(
+            "env", env, f"a Gymnasium id such as ALE/Pong-v5 or CartPole-v1 ({first_line(error)}); {OWN}"
+        )
+    # An installed module of the same name hides one in the current directory.
+    where = getattr(sys.modules.get(module), "__file__", None) or module
+    return ConfigError("env", env, f"an id that {module} registers, or a class or function in {where}")
+
+
+def _like(name: str, others: Collection[str]) -> str:
+    """Name the ids that a wrong name may mean: all versions of it, or names like it. Empty if there are none."""
+    plain = VERSION.sub("", name).lower()
+    versions = [known for known in (*gymnasium.registry, *others) if VERSION.sub("", known).lower() == plain]
+    return " or ".join(versions or difflib.get_close_matches(name, gymnasium.registry, 3, 0.8))
+
+
+def _factory(env: str) -> Any:
+    """Return the class or function that `env` names, or None if it names none or is a Gymnasium id."""
+    if (given := provided(env)) is not None:
+        return given
+    module, _, name = env.rpartition(":")
+    if module and name not in gymnasium.registry and name in pettingzoo.registered_ids():
+        return pettingzoo.find_factory(name)
+    if name in gymnasium.registry or module not in sys.modules or not all(map(str.isidentifier, name.split("."))):
+        return None
+    try:
+        attribute = functools.reduce(getattr, name.split("."), sys.modules[module])
+    except (AttributeError, ImportError):
+        return None
+    return attribute if callable(attribute) else None
+
+
+def find_spec(env: str) -> EnvSpec:
+    """Return Gymnasium's record of `env`, after `check_name`. That of a callable has only the entry point."""
+    if (factory := _factory(env)) is None:
+        with contextlib.suppress(gymnasium.error.Error):
+            return gymnasium.spec(env.rpartition(":")[2])
+    return EnvSpec("Unregistered", factory)
+
+
+def make_named(env: str, options: dict[str, Any]) -> Any:
+    """Make one instance of `env` with these keyword arguments, after `check_name`. Raises what its constructor raises.
+
+    It is Gymnasium's, or PettingZoo's without a limit on its steps.
+    """
+    if (factory := _factory(env)) is None:
+        # What Gymnasium's checker warns of does no harm here, or is checked with the simulator's number.
+        try:
+            return gymnasium.make(env, **{"disable_env_checker": True} | options)
+        except TypeError as error:
+            if "gym" in sys.modules and "gymnasium.Env" in str(error):
+                raise SpaceError(f"it is no gymnasium.Env; {OLD_GYM}") from error
+            if isinstance(cause := error.__cause__, TypeError):
+                # Gymnasium has repeated the constructor's error with all arguments, whose values are private.
+                raise cause from None
+            raise
+    limit = options.get("max_episode_steps")
+    made = factory(**{name: value for name, value in options.items() if name != "max_episode_steps"})
+    if inspect.isfunction(made):
+        # A make_env that was written for a vector environment returns the function that makes one.
+        made = made()
+    if pettingzoo.is_parallel(made):
+        return made
+    if not isinstance(made, gymnasium.Env):
+        if any(base.__module__.partition(".")[0] == "gym" for base in type(made).__mro__):
+            raise SpaceError(f"{type(made).__name__} is no gymnasium.Env; {OLD_GYM}")
+        raise TypeError(f"{env} gave {type(made).__name__}; it must give a single gymnasium.Env or a ParallelEnv")
+    return made if limit is None else gymnasium.wrappers.TimeLimit(made, limit)
+
 
 # The entry points of Gymnasium's own environments begin with this.
 BUILT_IN = "gymnasium.envs."
@@ -62,7 +202,7 @@ class Gymnasium(Kind):
             limit or spec.max_episode_steps,
             reward_threshold=None if spec.reward_threshold is None else float(spec.reward_threshold),
             may_share_state=not _is_built_in(spec),
-            obstacle_to_workers=CALLS_MPI if self.traits.calls_mpi else own_vector,
+            no_worker_reason=CALLS_MPI if self.traits.calls_mpi else own_vector,
         )
 
     def _stated_options(self) -> dict[str, Any]:
@@ -115,3 +255,95 @@ class Gymnasium(Kind):
 def _is_built_in(spec: EnvSpec) -> bool:
     """Tell whether an environment is one of Gymnasium's own, which start no programs and share no state."""
     return str(spec.entry_point).startswith(BUILT_IN)
+
+
+PREFIX = "MinAtar/"
+# The games have no limit of their own, and can last for ever: a ball may hit nothing.
+STEP_LIMIT = 10_000
+# MinAtar's own default of the probability that a game repeats the previous action.
+STICKY_ACTIONS = 0.1
+
+
+class MinAtar(Gymnasium):
+    """The ids that begin with MinAtar/."""
+
+    @classmethod
+    def claims(cls, config: EnvironmentConfig) -> bool:
+        """Tell whether the id is one of MinAtar's."""
+        return config.env.startswith(PREFIX)
+
+    @property
+    def traits(self) -> Traits:
+        """The games start no programs."""
+        return replace(super().traits, starts_programs=False)
+
+    def describe(self) -> EnvInfo:
+        """Add the probability of a repeated action to the rules."""
+        info = super().describe()
+        sticky_actions = self.config.keywords.get("sticky_action_prob", STICKY_ACTIONS)
+        return replace(info, rules={**info.rules, "sticky_actions": sticky_actions}, may_share_state=False)
+
+    def check(self, *, dry: bool = False) -> None:
+        """Register the ids first: MinAtar does not do so by itself."""
+        try:
+            from minatar.gym import register_envs
+        except ImportError as error:
+            reason = f"{self.config.env} requires MinAtar: pip install 'gala-mpi[minatar]' ({first_line(error)})"
+            raise ConfigError.because("env", reason) from error
+        if f"{PREFIX}Breakout-v1" not in gymnasium.registry:
+            register_envs()
+        super().check(dry=dry)
+
+    def make(self, options: dict[str, Any]) -> Any:
+        """Make the game, with episodes that do not depend on each other."""
+        env = super().make(options)
+        adapt_resets(env)
+        return _ForgetsTheLastAction(env)
+
+    def _with_step_limit(self, options: dict[str, Any]) -> dict[str, Any]:
+        return options | {"max_episode_steps": self.config.max_episode_steps or STEP_LIMIT}
+
+
+class _ForgetsTheLastAction(gymnasium.Wrapper[Any, Any, Any, Any]):
+    """A game repeats the previous action at times. In an episode's first step that would be of the episode before."""
+
+    def reset(self, **options: Any) -> tuple[Any, dict[str, Any]]:
+        self.unwrapped.game.last_action = 0  # type: ignore[attr-defined]
+        return super().reset(**options)
+
+
+class MpiGroup(Gymnasium):
+    """An environment in Python that is an MPI program, and is given the communicator of its --ranks-per-simulator
+    ranks.
+
+    Training forms the groups of ranks, and has all ranks of one repeat the calls of its first.
+    """
+
+    @classmethod
+    def claims(cls, config: EnvironmentConfig) -> bool:
+        """Tell whether a simulator has several ranks."""
+        return config.ranks_per_simulator > 1
+
+    @property
+    def traits(self) -> Traits:
+        """No simulator is rebuilt: after an exception on one rank, the others may wait within MPI for ever."""
+        advice = "with --ranks-per-simulator, --max-env-restarts covers only values that are not finite"
+        return replace(super().traits, calls_mpi=True, restart_advice=advice)
+
+    def check(self, *, dry: bool = False) -> None:
+        """Also refuse workers."""
+        if self.config.workers:
+            allowed = "0 with --ranks-per-simulator: worker processes cannot use MPI"
+            raise ConfigError("workers", self.config.workers, allowed)
+        super().check(dry=dry)
+
+    def make_vector(self, group: Group) -> RowVectorEnv:
+        """Make the simulators together with their other ranks."""
+        if group.rendered:
+            return make_serial_vector(self, group)
+        shared = group.make_on_all_ranks
+        make = partial(shared, self.config) if shared else partial(make_wrapped, self)
+        makers = [make] * len(group.numbers)
+        vector = SerialVectorEnv(makers, group.numbers.start, site=group.site, keys=self.config.log_info)
+        vector.reports_failed_resets = self.config.simulators == 1
+        return vector

@@ -2,12 +2,16 @@
 
 A subclass of `Kind` needs `claims` and `make`. All else has a default that suits a Gymnasium environment in the rank's
 process. The facts are data: `Traits` follow from the settings alone, and `EnvInfo` from the environment's description.
+
+What a kind of simulator may know of its reward, as a term of what a policy sees and does.
+
+What every kind puts around a simulator: the user's wrappers, action masks, and rows for several agents.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -15,19 +19,119 @@ from typing import Any
 
 import gymnasium
 
-from gala_mpi.envs.instance import Instance, Site, instance_being_made
-from gala_mpi.envs.kinds.wrapping import wrapped
-from gala_mpi.envs.multi_agent import MultiAgentEnv
-from gala_mpi.envs.reward_terms import KnownReward
-from gala_mpi.envs.rows import RowVectorEnv
-from gala_mpi.envs.solvers.solver_protocol import Pool
-from gala_mpi.envs.vector_env import SerialVectorEnv
+from gala_mpi.envs.agents import MultiAgentEnv, ParallelAgents, is_parallel
+from gala_mpi.envs.instance import Instance, SimulatorPlacement, instance_being_made
+from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.solvers.protocol import Pool
+from gala_mpi.envs.spaces import WithMasks, masked_space
+from gala_mpi.envs.vector import RowVectorEnv
+from gala_mpi.envs.wrappers import adapt_resets
+from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.settings.conditions import Condition, combined
-from gala_mpi.settings.keywords import keyword
-from gala_mpi.settings.limits import SIMULATORS
+from gala_mpi.settings.config import SIMULATORS
+from gala_mpi.settings.env_kwargs import Condition, combined, keyword
+from gala_mpi.user_code import import_named, provided
+
+
+@dataclass(frozen=True)
+class Sensor:
+    """A number of the observation: after the step at `age` 0, before it at 1. A negative index counts from the end."""
+
+    index: int
+    age: int
+
+
+@dataclass(frozen=True)
+class Action:
+    """A number of the policy's action in the environment's units: of this step at `age` 0, of the one before at 1."""
+
+    index: int
+    age: int
+
+
+@dataclass(frozen=True)
+class Applied:
+    """An operator or a function of a task file's formula, other than those that jump."""
+
+    name: str
+    arguments: tuple[Term, ...]
+
+
+Term = float | Sensor | Action | Applied
+
+
+@dataclass(frozen=True)
+class KnownReward:
+    """The reward is `term` plus a rest, unless the plant fails. A wrapper may have made this untrue.
+
+    Attributes:
+        term: None if nothing of use is known.
+        obstacle: Why there is a rest, with the remedy. It is empty if there is none.
+        failure_reward: The most that a step earns instead if the plant fails in it.
+    """
+
+    term: Term | None
+    obstacle: str
+    failure_reward: float
+
+
+def leaves(term: Term) -> list[Sensor | Action]:
+    """Return the sensors and actions that a term reads."""
+    if not isinstance(term, Applied):
+        return [term] if isinstance(term, Sensor | Action) else []
+    read = []
+    for argument in term.arguments:
+        read += leaves(argument)
+    return read
+
 
 Env = gymnasium.Env[Any, Any]
+
+
+def find_wrapper(value: str) -> Callable[[Env], Env]:
+    """Return the callable that a value of --wrapper names. Raises ConfigError."""
+    if (given := provided(value)) is not None:
+        return given
+    module, _, name = value.partition(":")
+    if not name:
+        raise ConfigError("wrapper", value, "module:callable, such as gymnasium.wrappers:FlattenObservation")
+    wrapper = getattr(import_named("wrapper", value, module), name, None)
+    if not callable(wrapper):
+        raise ConfigError("wrapper", value, f"something in {module} that can be called with an environment")
+    return wrapper  # type: ignore[no-any-return]
+
+
+def wrapped(env: Any, config: EnvironmentConfig, limit: int | None) -> Env:
+    """Put the user's wrappers, action masks and rows for several agents around a simulator. Close it if that fails.
+
+    `limit` truncates the episodes of several agents. A single agent's environment must have its limit already.
+    """
+    with closed_on_error(env):
+        adapt_resets(env)
+        for name in config.wrapper:
+            env = find_wrapper(name)(env)
+            if not isinstance(env, gymnasium.Env) and not is_parallel(env):
+                raise TypeError(f"--wrapper {name} gave {env!r:.80}; expected an environment")
+            adapt_resets(env)
+        if is_parallel(env):
+            return ParallelAgents(env, limit, masks=bool(config.action_masks), warns=instance_being_made().index == 0)
+        if config.action_masks:
+            return WithMasks(env, masked_space(env.observation_space, env.action_space))
+        single: Env = env
+        return single
+
+
+@contextlib.contextmanager
+def closed_on_error(env: Env) -> Iterator[None]:
+    """Close the simulator if the block raises: it may have started a program."""
+    try:
+        yield
+    except Exception:
+        with contextlib.suppress(Exception):
+            env.close()
+        raise
+
+
 MakeEnv = Callable[[EnvironmentConfig], Env]
 CALLS_MPI = "it cannot leave the process"
 
@@ -102,7 +206,7 @@ class EnvInfo:
         reward_threshold: The return at which the environment counts as solved.
         known_reward: What a formula says of the reward, in the policy's observations and actions.
         may_share_state: Whether two simulators in one process may disturb each other, as through global variables.
-        obstacle_to_workers: Why a simulator cannot be moved into a worker unasked, as a clause; empty if it can.
+        no_worker_reason: Why a simulator cannot be moved into a worker unasked, as a clause; empty if it can.
         most_per_process: How many simulators one process can hold. More get as many workers as they need.
         evaluation_starts: The number of distinct episodes that a controller can meet in an evaluation, if that is
             known. Consecutive seeds must then take these starts in turn, and nothing else may be random.
@@ -114,7 +218,7 @@ class EnvInfo:
     reward_threshold: float | None = None
     known_reward: KnownReward | None = None
     may_share_state: bool = True
-    obstacle_to_workers: str = ""
+    no_worker_reason: str = ""
     most_per_process: int | None = None
     evaluation_starts: int | None = None
     holds_out: bool = False
@@ -140,7 +244,7 @@ class Group:
     """
 
     numbers: range
-    site: Site
+    site: SimulatorPlacement
     threads: int = 1
     rendered: bool = False
     restarts: Sequence[int] = ()
@@ -249,7 +353,7 @@ class Kind:
             if not key.isidentifier():
                 raise condition.refusal(f"{key!r} is no name of an argument; write {condition.name}:key=value")
 
-    def with_episodes_of(self, steps: int) -> EnvironmentConfig:
+    def with_episode_steps(self, steps: int) -> EnvironmentConfig:
         """Return settings whose episodes last `steps`, unless the simulator ends them. Raises ValueError."""
         if not self.traits.can_be_remade:
             raise ValueError("the simulator cannot be made again")

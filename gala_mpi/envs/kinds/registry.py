@@ -14,12 +14,12 @@ from gala_mpi.settings import EnvironmentConfig
 
 # Subclasses of `Kind`. The first that claims the settings serves them, and the last claims all.
 KINDS = [
-    "gala_mpi.envs.kinds.solver:Solver",
-    "gala_mpi.envs.kinds.solver:MpiSolver",
+    "gala_mpi.envs.solvers.kind:Solver",
+    "gala_mpi.envs.solvers.kind:MpiSolver",
     "gala_mpi.plants.kind:TaskFileKind",
     "gala_mpi.envs.kinds.atari:Atari",
-    "gala_mpi.envs.kinds.minatar:MinAtar",
-    "gala_mpi.envs.kinds.mpi_group:MpiGroup",
+    "gala_mpi.envs.kinds.gymnasium:MinAtar",
+    "gala_mpi.envs.kinds.gymnasium:MpiGroup",
     "gala_mpi.envs.kinds.gymnasium:Gymnasium",
 ]
 
@@ -30,19 +30,19 @@ def _load(name: str) -> type[Kind]:
     return kind
 
 
-def kind_of(config: EnvironmentConfig) -> Kind:
+def find_kind(config: EnvironmentConfig) -> Kind:
     """Return the kind of the environment that the settings name."""
     return next(kind(config) for kind in map(_load, KINDS) if kind.claims(config))
 
 
 def canonical_name(env: str, stored_env: str) -> str:
     """Return how a run that has stored the name `stored_env` would have stored `env`. Raises ConfigError."""
-    return str(kind_of(EnvironmentConfig(env)).derive_settings(stored_env).get("env", env))
+    return str(find_kind(EnvironmentConfig(env)).derive_settings(stored_env).get("env", env))
 
 
 def other_kinds(config: EnvironmentConfig) -> Iterator[Traits]:
     """Yield the traits of the kinds whose `own_settings` mean nothing to this environment."""
-    own = kind_of(config)
+    own = find_kind(config)
     for kind in map(_load, KINDS):
         if not isinstance(own, kind) and (traits := kind(config).traits).own_settings:
             yield traits

@@ -28,8 +28,8 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, NamedTuple
 
 from gala_mpi import _native, output, user_code, warning_log
-from gala_mpi.envs import trial_progress
-from gala_mpi.envs.workers.child_process import ProcessTree, child_environment
+from gala_mpi.envs import instance as trial_progress
+from gala_mpi.envs.workers.process_tree import ProcessTree, child_environment
 from gala_mpi.envs.workers.reaper import HEARD, signals_blocked
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S
 from gala_mpi.user_code import SimulatorError, note_progress, one_line
@@ -273,7 +273,7 @@ class Parent(logging.Handler):
             with contextlib.suppress(OSError):
                 self.send(_LogMessage(record.name, record.levelno, text, getattr(record, "event", None)))
                 return
-        output.complain(f"{record.levelname}: {text}")
+        output.print_to_stderr(f"{record.levelname}: {text}")
 
 
 def serve() -> None:

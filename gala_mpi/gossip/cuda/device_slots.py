@@ -35,14 +35,13 @@ from typing import TYPE_CHECKING, cast
 import torch
 
 from gala_mpi.gossip.cuda.driver import Device
-from gala_mpi.gossip.transport.mailbox import SLOTS, Inbox, Outbox, whole_pages
+from gala_mpi.gossip.mailbox import SLOTS, Inbox, Outbox, whole_pages
 from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.gossip.transport.mailboxes import Mailboxes
-    from gala_mpi.gossip.transport.progress_thread import ProgressThread
+    from gala_mpi.gossip.delivery import Mailboxes, ProgressThread
 
 DEVICE_TIMEOUT_S = 60.0
 """An update takes milliseconds of a device, also where others share it."""

@@ -16,9 +16,9 @@ import numpy.typing as npt
 import torch
 
 from gala_mpi import _learning
-from gala_mpi.envs.kinds.registry import kind_of
+from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Observations
-from gala_mpi.learning.policies.inputs import Inputs, PixelScaling, as_buffer
+from gala_mpi.learning.policies.bodies import Inputs, PixelScaling, as_buffer
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
 from gala_mpi.settings import EnvironmentConfig
@@ -29,9 +29,9 @@ FARTHEST = 5.0
 LEAST_DEVIATION = 8.0
 
 
-def pixels_of(config: EnvironmentConfig, observations: Observations) -> int:
+def count_pixels(config: EnvironmentConfig, observations: Observations) -> int:
     """Count the pixels that have statistics: those of one frame, or 0 if frames are not normalised."""
-    normalised = config.normalise_frames and "normalise_frames" in kind_of(config).traits.own_settings
+    normalised = config.normalise_frames and "normalise_frames" in find_kind(config).traits.own_settings
     return math.prod(observations.shape[1:]) if normalised else 0
 
 

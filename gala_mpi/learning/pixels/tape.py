@@ -23,7 +23,7 @@ from torch import nn
 
 from gala_mpi.learning.pixels.sparse import DenseInputs, SparseBody, has_sparse_body
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.engine import Engine
+from gala_mpi.learning.rollout.engines import Engine
 
 WEIGHTED = (nn.Conv2d, nn.Linear)
 ACTIVATIONS = (nn.ReLU, nn.Tanh)

@@ -3,6 +3,10 @@
     observations -> inputs -> body -> core, if there is one -> heads -> outputs and value
 
 The heads are orthogonal, of gain 0.01 at the outputs and `initial_value_gain` at the value. `bodies` has the rest.
+
+All that a rank trains, in one flat buffer: the actor, then the networks that only training needs.
+
+A policy that plays and does not learn: it remembers each episode, and has noise of its own.
 """
 
 from __future__ import annotations
@@ -10,20 +14,22 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import chain
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 
+from gala_mpi.control.controllers import BLOCK_SIZE
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.policies.bodies import SideBySide, convolutions, dense, draw, fitting
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.policies.bodies import Core, Inputs, SideBySide, convolutions, dense, draw, fitting
 from gala_mpi.learning.policies.distributions import FORBIDDEN, Distribution, distribution_for
-from gala_mpi.learning.policies.inputs import Inputs
-from gala_mpi.learning.policies.recurrence import Core
 from gala_mpi.learning.policies.user_module import is_user_module, make_user_module
 from gala_mpi.settings import PolicyConfig
-from gala_mpi.settings.policy import MLP
+from gala_mpi.settings.sections import MLP
 
 
 def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:
@@ -31,7 +37,7 @@ def forbid(logits: torch.Tensor, masks: torch.Tensor) -> torch.Tensor:
     return torch.where(masks.to(torch.bool), logits, FORBIDDEN)
 
 
-def drawn_by(seed: int) -> torch.Generator:
+def parameter_generator(seed: int) -> torch.Generator:
     """Make the generator of a run's first parameters. It is the same on all ranks, and when the policy is loaded."""
     return torch.Generator().manual_seed(int(np.random.SeedSequence([seed]).generate_state(1)[0]))
 
@@ -189,3 +195,72 @@ def _body(
     if not first and config.core == "none":
         return [], width
     return [*first, *dense(width, config.hidden, config.activation, generator)], config.hidden[-1]
+
+
+# What the names of those networks' tensors begin with. Inference skips them.
+AUXILIARY = "auxiliary"
+
+
+class Model:
+    """All that a rank trains, in one `flat` buffer on `device`: the actor, then the networks that only training needs.
+
+    The actor's tensors keep their names.
+    """
+
+    def __init__(self, actor: Policy, auxiliary: nn.Module | None, device: torch.device) -> None:
+        self.actor = actor.to(device)
+        self.auxiliary = auxiliary
+        whole = nn.ModuleDict(dict(actor.named_children()))
+        for name, parameter in actor.named_parameters(recurse=False):
+            whole.register_parameter(name, parameter)
+        if auxiliary is not None:
+            whole[AUXILIARY] = auxiliary.to(device)
+        self.flat = FlatParameters(whole)
+
+    def part(self, module: nn.Module) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the parameters and the gradient (n,) of one of its modules, as views for an optimiser."""
+        trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        begin = int(trained[0].storage_offset())
+        span = slice(begin, begin + sum(parameter.numel() for parameter in trained))
+        return self.flat.data[span], self.flat.grad[span]
+
+
+class Player:
+    """Runs a trained policy in up to BLOCK_SIZE episodes side by side, with a recurrent state and noise of its own.
+
+    Args:
+        policy: The policy, which does not learn.
+        episodes: The number of episodes.
+        seed: The same seed gives the same noise.
+        greedy: Whether to take the likeliest actions, in place of sampled ones.
+        first: The place of the first episode in the block that shares the seed.
+        agents: The rows of each episode.
+    """
+
+    def __init__(
+        self, policy: Policy, episodes: int, seed: int, *, greedy: bool, first: int = 0, agents: int = 1
+    ) -> None:
+        self._policy = policy
+        self._greedy = greedy
+        self._rows = slice(first * agents, (first + episodes) * agents)
+        self._drawn_rows = BLOCK_SIZE * agents
+        self._generator = torch.Generator().manual_seed(seed)
+        noise_rows = max(self._drawn_rows, self._rows.stop)
+        self._noise = torch.zeros(noise_rows, policy.distribution.noise, dtype=torch.float32)
+        self._state = torch.zeros(episodes * agents, policy.state_size, dtype=torch.float32)
+
+    @torch.no_grad()
+    def act(self, observations: npt.NDArray[Any]) -> npt.NDArray[Any]:
+        """Return actions (N, k) for the episodes' observations (N, ...)."""
+        outputs, _, self._state = self._policy.step(torch.from_numpy(observations), self._state)
+        distribution = self._policy.distribution
+        if self._greedy:
+            return distribution.mode(outputs).numpy()
+        distribution.draw(self._noise[: self._drawn_rows], self._generator)
+        rows = torch.empty_like(distribution.mode(outputs))
+        distribution.choose(outputs, self._noise[self._rows], rows)
+        return rows.numpy()
+
+    def forget(self, ended: npt.NDArray[np.bool_]) -> None:
+        """Clear the recurrent state of the rows (N,) whose episodes have `ended`."""
+        self._state[torch.from_numpy(ended)] = 0

@@ -11,25 +11,23 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi.envs.environments import Episode, Simulators
+from gala_mpi.envs.simulators import Episode, Simulators
 from gala_mpi.envs.spaces import Array
-from gala_mpi.learning.algorithms.base import Loop
+from gala_mpi.learning.algorithm import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.engine import Choices, Engine
-from gala_mpi.learning.rollout.fused import Fused, Kernels
-from gala_mpi.learning.rollout.recomputation import Recomputation
-from gala_mpi.learning.rollout.rollout import Rollout
-from gala_mpi.learning.rollout.staging import OnCpu, OnGpu, Staging
-from gala_mpi.learning.rollout.transitions import Transitions
-from gala_mpi.learning.rollout.unfinished import (
+from gala_mpi.learning.rollout.devices import OnCpu, OnGpu, Staging
+from gala_mpi.learning.rollout.engines import Choices, Engine, Fused, Kernels, Recomputation
+from gala_mpi.learning.rollout.steps import (
     LARGEST_BYTES,
+    Rollout,
+    Transitions,
     is_valid_stream,
     pack_tensors,
     read_counters,
     unpack_tensors,
 )
-from gala_mpi.stopwatch import Stopwatch
+from gala_mpi.timing import Stopwatch
 
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
 # In checkpoints: the buffers of a rollout under way, and its steps so far followed by its `Collector.kind`.

@@ -10,9 +10,8 @@ from fmpy.fmi1 import FMICallException
 from fmpy.sundials import CV_ROOT_RETURN, CVode, CVodeSolver, SUNContext_PushErrHandler
 from fmpy.sundials.libraries import sundials_core, sundials_cvode
 
-from gala_mpi.plants.fmu.access import DISCARD
 from gala_mpi.plants.fmu.archive import Archive
-from gala_mpi.plants.fmu.messages import IntegrationError
+from gala_mpi.plants.fmu.library import DISCARD, IntegrationError
 
 CV_ONE_STEP = 2
 # Stands for an event indicator of 0. Its product with another value must not underflow, or CVode sees no root.

@@ -1,24 +1,149 @@
 """The section [openfoam.actuators]: the values that actions give to the faces of patches. Local.
 
 A field's value on a patch is a base, plus each actuator's value times its shape. Errors are ValueError.
+
+What rotates in a case: the MRF zones at a patch, and the axis of a round body. Errors are ValueError.
+
+The section [openfoam.entries]: numbers in the case's dictionaries, as parameters of the task.
+
+A number is replaced where it is written, so that OpenFOAM derives all that depends on it from the new one.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal
 
 import numpy as np
 
-from gala_mpi.plants.openfoam.case import Snapshot
-from gala_mpi.plants.openfoam.foam_file import Array, Dictionary, Place, field_values, sources_of, word
-from gala_mpi.plants.openfoam.mesh import Faces, Patch, box_text
-from gala_mpi.plants.openfoam.rotation import Frame, Rotation, find_frames, read_rotation
+from gala_mpi.plants.openfoam.case import Case, Faces, Patch, Snapshot, box_text, relative_name, unit_of
+from gala_mpi.plants.openfoam.foam_file import (
+    Array,
+    Dictionary,
+    Place,
+    constant,
+    dictionaries,
+    exists,
+    field_values,
+    is_on,
+    leaves,
+    listed_words,
+    number,
+    read_dictionary,
+    sources_of,
+    word,
+    words,
+)
 from gala_mpi.plants.plant import Variable
 from gala_mpi.plants.sections import Number, Section, Text, Vector, as_vector, nearest, read_section, wrong
 from gala_mpi.text_files import excerpt
+
+MRF_PROPERTIES = "constant/MRFProperties"
+# Fewer faces fit some axis whatever their shape.
+FEWEST_FACES = 6
+# As a round body turns, at most this share of its faces' speed is normal to them.
+ROUND_WITHIN = 0.02
+
+
+@dataclass(frozen=True)
+class Rotation:
+    """A rotation at `omega` rad/s about the unit vector `axis` through `origin`."""
+
+    origin: Array
+    axis: Array
+    omega: float = 1.0
+
+    def velocity(self, faces: Faces) -> Array:
+        """Return the velocity (faces, 3) of the faces' centres."""
+        velocity: Array = self.omega * np.cross(self.axis, faces.centres - self.origin)
+        return velocity
+
+    def sliding_velocity(self, faces: Faces) -> Array:
+        """Return its part along the wall: faces only approximate a round body, and must let nothing through."""
+        velocity = self.velocity(faces)
+        along: Array = velocity - faces.normals * (velocity * faces.normals).sum(axis=1, keepdims=True)
+        return along
+
+
+def read_rotation(entries: Dictionary) -> Rotation | None:
+    """Return the rotation of `origin`, `axis` and `omega`; None unless they are constant numbers."""
+    omega, origin, axis = (constant(entries, key) for key in ("omega", "origin", "axis"))
+    if (len(omega), len(origin), len(axis)) != (1, 3, 3) or not axis.any():
+        return None
+    return Rotation(origin, axis / math.hypot(*axis), float(omega[0]))
+
+
+@dataclass(frozen=True)
+class Frame:
+    """An MRF zone, with its `name` and `entries` in MRFProperties, and whether it `carries` each face of a patch.
+
+    The solver gives those faces the frame's velocity, and lets nothing through them. So in a copy of the case an
+    actuator's patch is one of the `nonRotatingPatches`, and its tables add that velocity.
+    """
+
+    name: str
+    entries: Dictionary
+    rotation: Rotation
+    carries: Array
+
+    def releasing(self, patches: list[str]) -> str:
+        """Return the text for MRFProperties that leaves these patches' velocity to their own condition."""
+        names = [*listed_words(self.entries, "nonRotatingPatches"), *patches]
+        return f"{self.name} {{ nonRotatingPatches ( {' '.join(names)} ); }}"
+
+
+def find_frames(snapshot: Snapshot, patch: Patch) -> list[Frame]:
+    """Find the active MRF zones that rotate some faces of a patch."""
+    path = snapshot.case.path / MRF_PROPERTIES
+    zones = dictionaries(read_dictionary(path, snapshot.case.path)) if exists(path) else {}
+    frames = []
+    for name, entries in zones.items():
+        is_excluded = any(map(patch.is_named_by, listed_words(entries, "nonRotatingPatches")))
+        if name == "FoamFile" or is_excluded or not is_on(entries, "active", default=True):
+            continue
+        carries = snapshot.mesh.borders_zone(patch, word(entries, "cellZone"))
+        if not carries.any():
+            continue
+        if (rotation := read_rotation(entries)) is None:
+            raise ValueError(
+                f"{patch.name} rotates with {name} of {path}, whose omega, origin and axis are not all constant "
+                "numbers; write them as such"
+            )
+        frames.append(Frame(name, entries, rotation, carries))
+    return frames
+
+
+def find_axis(faces: Faces) -> Rotation | None:
+    """Find the rotation that moves the faces of a round body only along themselves; None unless there is just one."""
+    if len(faces.centres) < FEWEST_FACES:
+        return None
+    middle = faces.centres.mean(axis=0)
+    size_m = np.linalg.norm(faces.centres - middle, axis=1).max()
+    _, spreads, directions = np.linalg.svd(faces.normals, full_matrices=False)
+    if spreads[1] < ROUND_WITHIN * spreads[0]:
+        return None
+    # A rotation `axis` about the middle and a translation `shift` move a face by moments @ axis + normals @ shift.
+    moments = np.cross(faces.centres - middle, faces.normals)
+    shifts = -np.linalg.lstsq(faces.normals, moments, rcond=ROUND_WITHIN**2)[0]
+    leaks = moments + faces.normals @ shifts
+    largest_leak = ROUND_WITHIN * size_m * math.sqrt(len(leaks))
+    if spreads[2] < ROUND_WITHIN**2 * spreads[0]:
+        # A cylinder. If it is one cell long, its centres and normals would fit a sphere as well.
+        axis = directions[2]
+    else:
+        _, sizes, axes = np.linalg.svd(leaks, full_matrices=False)
+        if sizes[1] < largest_leak:
+            return None
+        axis = axes[2]
+    if np.linalg.norm(leaks @ axis) > largest_leak:
+        return None
+    origin = middle + np.cross(axis, shifts @ axis)
+    digits = 6 - math.ceil(math.log10(size_m))
+    return Rotation(origin.round(digits), (axis * np.sign(axis[np.abs(axis).argmax()])).round(6))
+
 
 KEYS_OF_TYPES = {"blowing": ("factor", "direction"), "rotation": ("factor", "origin", "axis"), "value": ()}
 # Any other condition would change the flow when it is replaced by fixed values, even without an action.
@@ -259,3 +384,84 @@ def _blowing(section: ActuatorSection, faces: Faces) -> Array:
 def _rotation(section: ActuatorSection, faces: Faces) -> Array:
     axis = np.array(section.require("axis"))
     return Rotation(np.array(section.require("origin")), axis).sliding_velocity(faces)
+
+
+# The coupling appends its own values for these to the controlDict.
+REPLACED = ("startTime", "endTime", "deltaT", "maxDeltaT")
+# Only utilities read these, before any episode.
+PREPARING = ("blockMeshDict", "snappyHexMeshDict", "decomposeParDict", "setFieldsDict", "topoSetDict")
+
+
+class EntrySection(Section, frozen=True):
+    """One number of [openfoam.entries]. Slashes in `entry` lead into dictionaries."""
+
+    file: Annotated[Text, '"constant/transportProperties"']
+    entry: Annotated[Text, '"nu"']
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A number at a `place` of the `file` of this name in the case, after the words of any `dimensions`."""
+
+    file: Path
+    place: Place
+    dimensions: tuple[str, ...]
+    variable: Variable
+
+    def setting(self, value: float) -> str:
+        """Return the statement that gives it this value, if it stands in its place."""
+        keys = self.place.keys
+        return f" {' { '.join(keys)} {' '.join(self.dimensions)} {value:.17g};{' }' * (len(keys) - 1)} "
+
+
+def read_entries(tables: Mapping[str, Any], case: Case, boundaries: Iterable[Boundary]) -> dict[str, Entry]:
+    """All entries by name, for a task whose actuators have these `boundaries`. Raises ValueError."""
+    patches = {place: boundary.patch for boundary in boundaries for place in boundary.sources}
+    entries: dict[str, Entry] = {}
+    for name, values in tables.items():
+        section = read_section(EntrySection, f"openfoam.entries.{name}", values)
+        entry = read_entry(section, case)
+        if entry.place in patches:
+            raise ValueError(
+                f"{section.label('entry')}: the actuated patch {patches[entry.place]} would keep the values that "
+                "follow from the old number; make a case for each value, and name them in conditions"
+            )
+        for other in entries:
+            if entries[other].place == entry.place:
+                raise ValueError(f"{section.label('entry')}: {other} is the same number; keep one of the two")
+        entries[name] = entry
+    return entries
+
+
+def read_entry(section: EntrySection, case: Case) -> Entry:
+    """One entry. Raises ValueError."""
+    file = PurePosixPath(section.file)
+    if file.parts[:1] not in (("constant",), ("system",)) or ".." in file.parts or not exists(case.path / file):
+        raise wrong(section.label("file"), str(file), "a file in the case's constant or system folder")
+    keys = tuple(section.entry.split("/"))
+    if file.name in PREPARING:
+        raise ValueError(f"{section.label('file')}: no solver reads {file.name}; make a case for each value instead")
+    parent = entries = whole = read_dictionary(case.path / file, case.path)
+    for key in keys:
+        known = list(entries) if isinstance(entries, dict) else []
+        if key not in known:
+            raise ValueError(f"{section.label('entry')}: {file} has no entry {excerpt(key)}; {nearest(key, known)}")
+        parent = entries
+        entries = entries[key]
+    start = number(parent, keys[-1])
+    if start is None:
+        raise ValueError(f"{section.label('entry')}: {keys[-1]} in {file} is no single number; name one, as in a/b/c")
+    place = parent[keys[-1]].place
+    for key in REPLACED:
+        if key in case.controls and place in sources_of({key: case.controls[key]}):
+            raise ValueError(
+                f"{section.label('entry')}: a new {key} would have no effect; use snapshots, duration or solver_step"
+            )
+    if sum(tokens.place == place for tokens in leaves(whole)) > 1:
+        raise ValueError(
+            f"{section.label('entry')}: {file} includes {place.path.name} several times, and all would change; repeat "
+            f"{keys[-1]} after the #include that you mean"
+        )
+    tokens = words(parent, keys[-1])
+    variable = Variable("parameter", unit_of(tokens), start=start)
+    return Entry(relative_name(place.path, case.path), place, tuple(tokens[:-1]), variable)

@@ -1,27 +1,197 @@
-"""A user's OpenFOAM case, which is only ever read: its times, fields and mesh. Errors are ValueError. Local."""
+"""A user's OpenFOAM case, which is only ever read: its times, fields and mesh. Errors are ValueError. Local.
+
+The patches of an OpenFOAM mesh, and where their faces are. Errors are ValueError and OSError. Local.
+
+Recognises the OpenFOAM Foundation's versions and their cases, and refuses them with a ValueError.
+
+They run function objects at the start time, may ignore those of the controlDict, and lack `runTimeControl`. So their
+solvers cannot be held at a period's end as OpenCFD's are.
+
+The files outside `constant` and `system` that a case's dictionaries name, so that a copy of the case needs them.
+
+Any text in quotes counts that leads to a file. So this finds includes, tables and libraries alike.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+
 from gala_mpi.plants.openfoam.foam_file import (
+    Array,
+    Block,
     Dictionary,
+    Reader,
+    compressed,
+    content_of,
     dictionaries,
     exists,
+    expand_name,
+    listed_words,
+    locate,
     matches,
     number,
     read_dictionary,
     word,
     words,
 )
-from gala_mpi.plants.openfoam.mesh import CONSTRAINED, Mesh, Patch
 from gala_mpi.plants.sections import NUMBER, nearest
 from gala_mpi.text_files import excerpt
+
+# The mesh decides the condition on these, so they cannot be given values.
+CONSTRAINED = ("empty", "wedge", "symmetry", "cyclic", "processor", "overset", "nonuniformTransformCyclic")
+LARGEST_M = 1e30
+# Faces coincide if their centres are closer than this share of the patch's largest coordinate.
+COINCIDENT = 1e-9
+# A direction along which the faces of no regular mesh line up.
+OBLIQUE = np.sqrt([2.0, 3.0, 5.0])
+
+
+@dataclass(frozen=True)
+class Patch:
+    """A part of the boundary: the `faces` of these numbers."""
+
+    name: str
+    type: str
+    groups: tuple[str, ...]
+    faces: range
+
+    @property
+    def can_be_set(self) -> bool:
+        """Whether it can be an actuator."""
+        return bool(self.faces) and not self.type.startswith(CONSTRAINED)
+
+    def is_named_by(self, key: str) -> bool:
+        """Whether a name or a pattern in quotes means it, or one of its groups."""
+        return any(matches(key, name) for name in (self.name, *self.groups))
+
+
+@dataclass(frozen=True)
+class Faces:
+    """The `centres` (faces, 3) of a patch's faces in m, and their unit `normals` (faces, 3) into the fluid."""
+
+    centres: Array
+    normals: Array
+
+    @functools.cached_property
+    def back_to_back(self) -> Array:
+        """The pairs (pairs, 2) of faces that have one centre, as the two sides of a wall without thickness do."""
+        order = np.argsort(self.centres @ OBLIQUE)
+        pairs = np.column_stack([order[:-1], order[1:]])
+        gaps = np.linalg.norm(self.centres[pairs[:, 0]] - self.centres[pairs[:, 1]], axis=1)
+        coincident: Array = pairs[gaps <= COINCIDENT * np.abs(self.centres).max()]
+        return coincident
+
+
+class Mesh:
+    """The mesh whose files lie in these `folders`. Of each file the first counts, as a moved mesh has only points.
+
+    The last folder has the faces.
+    """
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        self.folders = folders
+        self._faces: dict[str, Faces] = {}
+        self.patches: dict[str, Patch] = {}
+        for name, entries in self._named_parts("boundary").items():
+            first = int(number(entries, "startFace") or 0)
+            faces = range(first, first + int(number(entries, "nFaces") or 0))
+            groups = listed_words(entries, "inGroups")
+            kind = word(entries, "type")
+            self.patches[name] = Patch(name, kind, (*groups, *(["wall"] if kind == "wall" else [])), faces)
+
+    @functools.cached_property
+    def points(self) -> Array:
+        """The vertices (points, 3), in m."""
+        points = self._open("points").block("vector").array().astype(np.float64)
+        if not (len(points) and np.abs(points).max() < LARGEST_M):
+            raise self._damaged()
+        return points
+
+    def faces(self, patch: Patch) -> Faces:
+        """The geometry of a patch."""
+        if patch.name not in self._faces:
+            try:
+                points = self.points
+                with np.errstate(all="raise", under="ignore"):
+                    measured = [_measure(points[corners]) for corners in self._corners(patch.faces)]
+            except (IndexError, FloatingPointError) as error:
+                raise self._damaged() from error
+            centres, normals = np.array(measured).transpose(1, 0, 2)
+            self._faces[patch.name] = Faces(centres, normals)
+        return self._faces[patch.name]
+
+    def borders_zone(self, patch: Patch, zone: str) -> Array:
+        """Return whether each face of a patch belongs to a cell of the cell zone of this name."""
+        zones = self._named_parts("cellZones") if exists(self.folders[-1] / "cellZones") else {}
+        if "cellLabels" not in zones.get(zone, {}):
+            raise ValueError(
+                f"the mesh in {self.folders[-1]} has no cell zone {zone}; run topoSet, or the case's Allrun"
+            )
+        block = zones[zone]["cellLabels"][-1]
+        cells = block.array() if isinstance(block, Block) else np.array(listed_words(zones[zone], "cellLabels"), int)
+        owners = self._open("owner").block("label").array()[patch.faces.start : patch.faces.stop, 0]
+        return np.isin(owners, cells)
+
+    def _named_parts(self, name: str) -> dict[str, Dictionary]:
+        """Read a list of named dictionaries, which may lack its count."""
+        reader = self._open(name)
+        if reader.peek().isdigit():
+            reader.token()
+        reader.expect(r"\(")
+        return dictionaries(reader.entries())
+
+    def _damaged(self) -> ValueError:
+        return ValueError(f"the mesh in {self.folders[0]} is damaged; run checkMesh")
+
+    def _open(self, name: str) -> Reader:
+        paths = [folder / name for folder in self.folders]
+        path = next(filter(exists, paths), paths[-1])
+        return Reader(content_of(path), path)
+
+    def _corners(self, faces: range) -> list[Array]:
+        """The numbers of each face's points."""
+        reader = self._open("faces")
+        if word(reader.header, "class") == "faceCompactList":
+            offsets = reader.block("label").array()[:, 0].astype(int)
+            corners = reader.block("label").array()[:, 0]
+            return [corners[offsets[face] : offsets[face + 1]].astype(int) for face in faces]
+        count = int(reader.expect("[0-9]+"))
+        reader.expect(r"\(")
+        # The boundary's faces come last, so most of a large file is never split.
+        texts = reader.content[reader.position : reader.content.rindex(b")")].rsplit(b")", count - faces.start + 1)
+        first = count + 1 - len(texts)
+        return [np.array(texts[face - first].rpartition(b"(")[2].split(), int) for face in faces]
+
+
+def point_text(point: Array) -> str:
+    """A point as a task file has it."""
+    return f"[{', '.join(f'{value:z.6g}' for value in point.round(12))}]"
+
+
+def box_text(points: Array) -> str:
+    """The corners of the box around these points (points, 3), as a task file has them."""
+    return f"[{point_text(points.min(axis=0))}, {point_text(points.max(axis=0))}]"
+
+
+def _measure(corners: Array) -> tuple[Array, Array]:
+    """A polygon's centroid and inward normal, from the triangles between its edges and the mean of its corners."""
+    middle = corners.sum(axis=0) / len(corners)
+    spokes = corners - middle
+    following = np.roll(spokes, -1, axis=0)
+    triangles = np.cross(spokes, following)
+    areas = np.linalg.norm(triangles, axis=1)
+    outward = triangles.sum(axis=0)
+    return middle + areas @ (spokes + following) / (3 * areas.sum()), -outward / np.linalg.norm(outward)
+
 
 BASE_UNITS = ("kg", "m", "s", "K", "mol", "A", "cd")
 DERIVED_UNITS = {"kg/(m.s2)": "Pa", "kg/s3": "W/m2"}
@@ -173,3 +343,130 @@ def files_below(folder: Path) -> Iterator[Path]:
     for parent, folders, names in os.walk(folder, followlinks=True):
         folders.sort()
         yield from (path for name in sorted(names) if (path := Path(parent, name)).is_file())
+
+
+# As in "Using: OpenFOAM-11 (see https://openfoam.org)". OpenCFD's programs name openfoam.com there.
+FOUNDATION = re.compile(r"^Using: (\S+) .*openfoam\.org", re.I | re.M)
+FOUNDATION_SOLVERS = ("foamRun", "foamMultiRun")
+REMEDY = "task files need a version from openfoam.com, such as v2412, and a case for it"
+
+
+def check_installation(help_text: str) -> None:
+    """Refuse the installation one of whose programs has answered -help with this text."""
+    if version := FOUNDATION.search(help_text):
+        raise ValueError(f"{version[1]} on the path is a version of the OpenFOAM Foundation (openfoam.org); {REMEDY}")
+
+
+def check_case(controls: Dictionary, command: Iterable[str] = ()) -> None:
+    """Refuse a case with these entries in its controlDict, if it or the `command` is for the Foundation's solvers."""
+    programs = [Path(part).name for part in command] or [word(controls, "application")]
+    # From version 12 on, a case may name only the module that foamRun loads.
+    names_module = programs == [""] and "solver" in controls
+    if names_module or any(program in FOUNDATION_SOLVERS for program in programs):
+        raise ValueError(f"the case is for foamRun, which only the OpenFOAM Foundation's versions have; {REMEDY}")
+
+
+# The paths that a name may mean in a dictionary that lies in a folder.
+Meanings = Callable[[str, Path], Iterable[Path]]
+
+QUOTED = re.compile(rb'"([^"\x00-\x20\x7f]{1,1024})(?=")')
+# These folders hold geometry and data, which may be large, or the names of results in the case of `uniform`.
+DATA_FOLDERS = frozenset([MESH, "triSurface", "boundaryData", "uniform"])
+VARIABLE = re.compile(r"\$(?:\{([^{}]*)\}|(\w+))")
+# An entry whose value is one word or one text in quotes.
+ASSIGNMENT = re.compile(rb'(?<![^\s;{}])(\w+)\s+"?([^\s";{}()\x00]+)"?\s*;')
+LARGEST_DICTIONARY_BYTES = 2**20
+# It stands for the value of a variable that only OpenFOAM knows. No file's name has it.
+UNKNOWN = "\0"
+
+
+def find_named_files(case: Path, files: Iterable[Path]) -> dict[Path, Path]:
+    """Find what these `files` of a `case` name, directly or through one another. Raises OSError and ValueError.
+
+    Files with absolute names are left out, since a copy finds them where they are.
+
+    Returns:
+        Each file's path, by its name relative to the case, which may begin with "..". They are sorted by name.
+    """
+    return _find_files(case, files, lambda name, folder: [locate(name, folder, case)])
+
+
+def find_possible_files(case: Path, files: Sequence[Path]) -> dict[Path, Path]:
+    """Find what `find_named_files` does, and the files that a name with a dictionary's variables may mean.
+
+    A variable may have the value of any entry of its name. If there is none, it may be any part of a file's name.
+    """
+    values: dict[str, set[str]] = {}
+    for file in [*files, *find_named_files(case, files).values()]:
+        if file.stat().st_size <= LARGEST_DICTIONARY_BYTES:
+            for key, value in ASSIGNMENT.findall(_text_of(file)):
+                values.setdefault(key.decode(), set()).add(os.fsdecode(value))
+
+    def meanings(name: str, folder: Path) -> Iterator[Path]:
+        for completed in _completions(name, values):
+            if not completed.startswith("/"):
+                yield from _fitting_paths(locate(completed, folder, case), case)
+
+    return _find_files(case, files, meanings)
+
+
+def _fitting_paths(path: Path, case: Path) -> list[Path]:
+    """Return what an `UNKNOWN` in a path may stand for. That is never a file's whole name, nor a time with results."""
+    if UNKNOWN not in str(path):
+        return [path]
+    if not path.name.strip(UNKNOWN):
+        return []
+    pattern = glob.escape(str(path)).replace(UNKNOWN, "*")
+    paths = map(Path, glob.glob(pattern))  # noqa: PTH207 - Path.glob takes no absolute pattern.
+    return [one for one in paths if not re.match(f"(?:{NUMBER})/", str(relative_name(one, case)))]
+
+
+def _completions(name: str, values: dict[str, set[str]]) -> Iterator[str]:
+    """Yield a name with each value of each of its variables."""
+    if (variable := VARIABLE.search(name)) is None:
+        yield name
+        return
+    key = re.split(r"[/.:]", variable[1] or variable[2] or "")[-1]
+    for value in values.get(key, [UNKNOWN]):
+        known = value if value == UNKNOWN else VARIABLE.sub(UNKNOWN, expand_name(value))
+        for rest in _completions(name[variable.end() :], values):
+            yield name[: variable.start()] + known + rest
+
+
+def _find_files(case: Path, files: Iterable[Path], meanings: Meanings) -> dict[Path, Path]:
+    named: dict[Path, Path] = {}
+    copied = {file for file in files if DATA_FOLDERS.isdisjoint(file.relative_to(case).parts)}
+    waiting = list(copied)
+    while waiting:
+        file = waiting.pop()
+        own_folder = relative_name(file, case).parts[0]
+        for path in _files_named_in(file, case, meanings):
+            name = relative_name(path, case)
+            is_copied_along = name.parts[0] == own_folder and file in copied
+            if name.parts[0] not in ("constant", "system") and not is_copied_along and name not in named:
+                named[name] = path
+                waiting.append(path)
+    return dict(sorted(named.items()))
+
+
+def relative_name(path: Path, case: Path) -> Path:
+    """Return the name that leads from the `case` to `path`, without regard to links."""
+    return Path(os.path.relpath(path, case))
+
+
+def _text_of(file: Path) -> bytes:
+    return content_of(file.with_suffix("") if file.suffix == ".gz" else file)
+
+
+def _files_named_in(file: Path, case: Path, meanings: Meanings) -> Iterator[Path]:
+    """An include starts at the folder of its file, and most other names at the case."""
+    for text in set(QUOTED.findall(_text_of(file))):
+        name = expand_name(os.fsdecode(text))
+        if name.startswith("/"):
+            continue
+        for path in {*meanings(name, file.parent), *meanings(name, case)}:
+            # Unlike Path.is_file, this takes a name that is too long for a missing file.
+            if os.path.isfile(path):  # noqa: PTH113
+                yield path
+            elif path.name and os.path.isfile(compressed(path)):  # noqa: PTH113
+                yield compressed(path)

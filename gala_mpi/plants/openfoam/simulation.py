@@ -1,29 +1,252 @@
-"""One simulator of an OpenFOAM case: a copy of the case, and a solver's process for each episode. Local."""
+"""One simulator of an OpenFOAM case: a copy of the case, and a solver's process for each episode. Local.
+
+OpenFOAM's programs as child processes, which die with the rank and write to one bounded log. Local.
+
+Holds a solver at the end of each period, with two named pipes in place of files that it writes anyway. Local.
+
+At the end of a period the solver's first rank writes a line into `arrival`, and then one into `departure`. Only it
+writes lines, and only we read. We shut a pipe by filling it, so that the solver's next write blocks. One of the two is
+always shut, so the solver cannot pass a period's end however late we are:
+
+1. The solver writes to `arrival`, and blocks at `departure`. We read its line, and its results.
+2. We shut `arrival`, and empty `departure`. The solver writes there, and computes the next period.
+3. We read that line, shut `departure`, and empty `arrival`.
+
+A pipe is filled only after its line has been read, when the solver cannot write to it before it has passed the other.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import fcntl
+import os
+import re
+import select
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.solvers.log import MARK, LogLimit, open_log, quoted, solver_log_path
+from gala_mpi.envs.workers.process_tree import ProcessTree, child_environment
 from gala_mpi.envs.workers.reaper import own_reaper
-from gala_mpi.plants.openfoam.actuators import Boundary
-from gala_mpi.plants.openfoam.case import Snapshot, time_step_s
-from gala_mpi.plants.openfoam.case_copy import LATENESS, CaseCopy
-from gala_mpi.plants.openfoam.columns import Sensors
-from gala_mpi.plants.openfoam.controls import ARRIVAL, DEPARTURE, GATE_FIELD, Controls, time_name
-from gala_mpi.plants.openfoam.disk import naming_full_disk, working_folder
-from gala_mpi.plants.openfoam.entries import Entry
-from gala_mpi.plants.openfoam.foam_file import Place
-from gala_mpi.plants.openfoam.gate import Gate
-from gala_mpi.plants.openfoam.programs import CONTROL_DICT, Programs
-from gala_mpi.plants.openfoam.rotation import MRF_PROPERTIES
-from gala_mpi.plants.openfoam.sensors import Sensor
+from gala_mpi.plants.openfoam.actuators import MRF_PROPERTIES, Boundary, Entry
+from gala_mpi.plants.openfoam.case import Snapshot, check_installation, time_folders, time_step_s
+from gala_mpi.plants.openfoam.case_copy import (
+    ARRIVAL,
+    DEPARTURE,
+    GATE_FIELD,
+    LATENESS,
+    CaseCopy,
+    Controls,
+    naming_full_disk,
+    time_name,
+    working_folder,
+)
+from gala_mpi.plants.openfoam.foam_file import Dictionary, Place, Reader
+from gala_mpi.plants.openfoam.sensors import Sensor, Sensors
 from gala_mpi.plants.plant import Plant, PlantFailedError, Timing, Value
+
+END_WITHIN_S = 5.0
+# A FATAL IO ERROR is about a file, unless the solver does not trap exceptions and reads back a residual of its own.
+DIVERGED = re.compile(r"sigFpe|Floating point exception|FOAM FATAL ERROR|word '-?(nan|inf)'")
+NOT_INSTALLED = (
+    "source OpenFOAM's etc/bashrc or load its module before mpirun, or install it (Debian: apt install openfoam)"
+)
+# OpenFOAM stops if the name of its working folder has one of these.
+NOT_IN_FILE_NAMES = re.compile(r"""[\s"']""")
+CONTROL_DICT = Path("system/controlDict")
+WRONG_LAUNCHER = "attempt to run parallel on 1 processor"
+
+
+class Programs:
+    """Runs one program at a time in the folder `case`, with its output in the log of the simulator's `folder`.
+
+    Waits end with the program. Their deadline is that of the simulator's call, --simulator-timeout-s.
+    """
+
+    def __init__(self, case: Path, folder: Path) -> None:
+        self._case = case
+        self._variables = child_environment() | _installation() | {"PWD": _name_of(case)}
+        self._log_path = solver_log_path(folder)
+        self._log = open_log(self._log_path)
+        self._limit = LogLimit([self._log_path], self._log)
+        self._tree: ProcessTree | None = None
+        self._name = ""
+
+    def start(self, words: Sequence[str], output: Path | None = None) -> subprocess.Popen[bytes]:
+        """Start a program in place of the last. It prints to `output`, if that is given. Raises ValueError."""
+        self.stop()
+        self._name = words[0]
+        self._log.write(MARK)
+        try:
+            with output.open("wb") if output else contextlib.nullcontext(self._log) as stdout:
+                self._tree = ProcessTree(words, [], self._variables, stdout, self._log, cwd=self._case)
+        except OSError as error:
+            remedy = "check [openfoam] command" if shutil.which("foamDictionary") else NOT_INSTALLED
+            raise ValueError(f"{words[0]} cannot be started ({error.strerror}); {remedy}") from error
+        return self._tree.process
+
+    def run(self, words: Sequence[str], output: Path | None = None) -> None:
+        """Run a utility to its end. Raises ValueError."""
+        if self.start(words, output).wait():
+            raise ValueError(str(self.failure()))
+
+    def read_controls(self) -> Dictionary:
+        """Return the case's controlDict, expanded as only OpenFOAM can. Raises ValueError, also for its version."""
+        output = self._case / "controlDict.expanded"
+        self.run(["foamDictionary", "-help"], output)
+        check_installation(output.read_text(errors="replace"))
+        self.run(["foamDictionary", "-expand", str(CONTROL_DICT)], output)
+        return Reader(output.read_bytes(), CONTROL_DICT).entries()
+
+    def decompose(self, *options: str) -> None:
+        """Decompose a time, and the mesh unless the case has parts already. Raises ValueError."""
+        only_fields = ["-fields"] if any(self._case.glob("processor*/")) else []
+        self.run(["decomposePar", *options, *only_fields])
+        # v1912 seeks boundaryData through processorN/.., even where the parts are collated into one folder.
+        for collated in self._case.glob("processors[0-9]*/"):
+            for rank in range(int(collated.name.removeprefix("processors").partition("_")[0])):
+                (self._case / f"processor{rank}").mkdir(exist_ok=True)
+
+    def latest_time(self) -> Path:
+        """End the solver, and return the folder of the last time that it has written, whole. Raises ValueError."""
+        self.stop()
+        if any(self._case.glob("processor*/")):
+            self.run(["reconstructPar", "-latestTime"])
+        return list(time_folders(self._case).values())[-1]
+
+    def is_running(self) -> bool:
+        """Whether the last program is still running."""
+        return self._tree is not None and self._tree.process.poll() is None
+
+    def failure(self) -> Exception:
+        """Why the last program has ended: PlantFailedError if it has diverged, and otherwise RuntimeError."""
+        assert self._tree, "a program was started"
+        code = self._tree.process.returncode
+        ending = f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
+        # Any number of episodes may diverge, so none leaves a file behind.
+        message = f"{self._name} {ending}{quoted(self._log_path, self._log, keeps_copy=False)}"
+        if code and DIVERGED.search(message) and WRONG_LAUNCHER not in message:
+            return PlantFailedError(message)
+        message = f"{self._name} {ending}{quoted(self._log_path, self._log)}"
+        if WRONG_LAUNCHER in message:
+            return RuntimeError(f"{message}; in command, give the full path of the mpirun that belongs to OpenFOAM")
+        if "invalid fileName" in message and NOT_IN_FILE_NAMES.search(str(self._case)):
+            # A launcher may set $PWD anew.
+            return RuntimeError(f"{message}; choose a folder for the run whose path has no spaces or quotes")
+        if code == 0:
+            return RuntimeError(
+                f"{self._name} ended before its episode did; remove runTimeControl and residualControl from the case, "
+                "and see the manual for the versions of OpenFOAM that are known to work"
+            )
+        return RuntimeError(message)
+
+    def stop(self) -> None:
+        """End the last program, and all that it has started."""
+        if self._tree is None:
+            return
+        tree = self._tree
+        self._tree = None
+        tree.note()
+        # A launcher removes its shared memory and temporary files, unless it is killed outright.
+        tree.process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            tree.process.wait(END_WITHIN_S)
+        tree.kill()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            tree.process.wait(END_WITHIN_S)
+
+    def close(self) -> None:
+        """End the last program, and close the log."""
+        self.stop()
+        self._limit.close()
+        self._log.close()
+
+
+def _name_of(case: Path) -> str:
+    """A name of the working folder `case` that OpenFOAM takes. It reads $PWD, if that leads to the same folder."""
+    return "/proc/self/cwd" if NOT_IN_FILE_NAMES.search(str(case)) else str(case)
+
+
+def _installation() -> dict[str, str]:
+    """Debian's OpenFOAM finds its own files only through a variable, which nothing sets."""
+    program = shutil.which("foamDictionary")
+    if program is None or "WM_PROJECT_DIR" in child_environment():
+        return {}
+    shared = Path(program).resolve().parents[1] / "share/openfoam"
+    return {"WM_PROJECT_DIR": str(shared)} if shared.is_dir() else {}
+
+
+FILLER = b"\0"
+LOOK_EVERY_MS = 50
+
+
+class Gate:
+    """Makes the two pipes. `is_running` says whether the solver lives. Raises OSError.
+
+    Waits end with the solver. Their deadline is that of the simulator's step, --simulator-timeout-s.
+    """
+
+    def __init__(self, arrival: Path, departure: Path, is_running: Callable[[], bool]) -> None:
+        with contextlib.ExitStack() as opened:
+            self._arrival = opened.enter_context(contextlib.closing(Pipe(arrival, is_running)))
+            self._departure = opened.enter_context(contextlib.closing(Pipe(departure, is_running)))
+            self._departure.shut()
+            self._opened = opened.pop_all()
+
+    def wait(self) -> float | None:
+        """The solver's time once it is held, or None if it has ended."""
+        line = self._arrival.next_row()
+        return float(line.split()[0]) if line else None
+
+    def release(self) -> None:
+        """Let a solver that is held compute the next period. `wait` must follow, which empties the arrival."""
+        self._arrival.shut()
+        self._departure.next_row()
+        self._departure.shut()
+
+    def close(self) -> None:
+        """Close both pipes."""
+        self._opened.close()
+
+
+class Pipe:
+    """A named pipe of one page. We hold both its ends, so that the solver can open it at any time."""
+
+    def __init__(self, path: Path, is_running: Callable[[], bool]) -> None:
+        os.mkfifo(path)
+        self._fd = os.open(path, os.O_RDWR | os.O_NONBLOCK)
+        self._filling = FILLER * fcntl.fcntl(self._fd, fcntl.F_SETPIPE_SZ, 1)
+        self._is_running = is_running
+        self._poller = select.poll()
+        self._poller.register(self._fd, select.POLLIN)
+
+    def shut(self) -> None:
+        """Fill it. It must be empty, unless the solver has died in the middle of a line."""
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._fd, self._filling)
+
+    def next_row(self) -> bytes:
+        """Empty it, and read until a line that is no comment is complete. That is empty if the solver has ended."""
+        received = b""
+        while True:
+            if self._poller.poll(LOOK_EVERY_MS):
+                received += os.read(self._fd, len(self._filling)).replace(FILLER, b"")
+                for line in received.split(b"\n")[:-1]:
+                    if line.strip() and not line.startswith(b"#"):
+                        return line
+            elif not self._is_running():
+                return b""
+
+    def close(self) -> None:
+        """Close it."""
+        os.close(self._fd)
 
 
 @dataclass(frozen=True)

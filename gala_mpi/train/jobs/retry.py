@@ -21,8 +21,8 @@ from dataclasses import asdict, dataclass, fields
 from enum import StrEnum, auto
 from typing import Any
 
-from gala_mpi.exit_codes import EXIT_CONFIG, EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
-from gala_mpi.units import count_of
+from gala_mpi.errors import EXIT_CONFIG, EXIT_DIVERGED, EXIT_ERROR, EXIT_HELD, EXIT_LOST, EXIT_OK, EXIT_STOPPED
+from gala_mpi.units import format_count
 
 # Raise this, here and in jobs/retry.sh, when a name or its meaning changes. Users must then update their scripts.
 VERSION = "2"
@@ -263,7 +263,7 @@ class RetryPolicy:
             if state.held < observed.most_held:
                 return Action.REQUEUE
             self.messages.append(
-                f"another job has been using {observed.out} for {count_of(state.held, 'start')} of this one"
+                f"another job has been using {observed.out} for {format_count(state.held, 'start')} of this one"
             )
             return Action.RETURN
         if observed.run_steps > state.steps_before or observed.run_finished:

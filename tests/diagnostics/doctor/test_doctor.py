@@ -21,8 +21,7 @@ from rights import without_rights
 
 from gala_mpi.diagnostics.doctor.links import PAYLOAD_BYTES, SLOW_PUT_S
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.train.machine.findings import FAIL, OK, WARN
-from gala_mpi.train.machine.placement import cores_of_node
+from gala_mpi.train.preflight import FAIL, OK, WARN, cores_of_node
 
 COMMAND = ("-m", "gala_mpi", "doctor")
 # Between ranks of one host, too, MPICH then goes through the network.
@@ -381,7 +380,7 @@ RUINOUS = """
 import dataclasses, json, sys, time
 from pathlib import Path
 from mpi4py import MPI
-from gala_mpi.train.machine.preflight import ruinous
+from gala_mpi.train.preflight import check_start
 comm = MPI.COMM_WORLD
 def queued_s():
     # For how long this thread has waited for a core, if the kernel says so.
@@ -390,7 +389,7 @@ def queued_s():
 comm.Barrier()
 begin, before_s = time.monotonic(), queued_s()
 out = Path(sys.argv[2]) if len(sys.argv) > 2 else None
-found = ruinous(comm, int(sys.argv[1]), out, MPI.Get_library_version())
+found = check_start(comm, int(sys.argv[1]), out, MPI.Get_library_version())
 seconds = comm.allreduce(time.monotonic() - begin, MPI.MAX) - comm.allreduce(queued_s() - before_s, MPI.MAX)
 every = comm.allgather(found)
 assert all(mine == found for mine in every)
@@ -400,7 +399,7 @@ if comm.rank == 0:
 """
 
 
-def ruinous(mpi: Mpi, size: int, *args: str, **options: Any) -> tuple[float, dict[str, dict[str, Any]]]:
+def check_start(mpi: Mpi, size: int, *args: str, **options: Any) -> tuple[float, dict[str, dict[str, Any]]]:
     done = finish(mpi.start(size, "-c", RUINOUS, *args, **options), 60)
     assert done.returncode == 0, done.stderr
     seconds, found = json.loads(done.stdout)
@@ -411,7 +410,7 @@ def ruinous(mpi: Mpi, size: int, *args: str, **options: Any) -> tuple[float, dic
 def test_nothing_ruins_a_healthy_run(mpi: Mpi, size: int, tmp_path: Path) -> None:
     # A tenth of a second on a free machine; here ranks may share cores with other tests.
     for _ in range(5):
-        seconds, found = ruinous(mpi, size, "1000000", str(tmp_path))
+        seconds, found = check_start(mpi, size, "1000000", str(tmp_path))
         assert found == {}
         if seconds < 1:
             return
@@ -420,7 +419,7 @@ def test_nothing_ruins_a_healthy_run(mpi: Mpi, size: int, tmp_path: Path) -> Non
 
 @pytest.mark.extended
 def test_what_would_ruin_a_run_is_the_same_on_all_ranks(mpi: Mpi, tmp_path: Path) -> None:
-    _, found = ruinous(mpi, 3, str(10**14), str(tmp_path / "absent"))
+    _, found = check_start(mpi, 3, str(10**14), str(tmp_path / "absent"))
     assert set(found) == {"memory.shm", "output.shared"}
     assert found["memory.shm"]["values"]["need_bytes"] == 3 * 10**14
 

@@ -20,9 +20,11 @@ from gala_mpi.diagnostics.doctor.command import as_json, as_text, failed
 from gala_mpi.mpi.library import family as family_of
 from gala_mpi.mpi.library import netmod, netmods
 from gala_mpi.mpi.room import Room
-from gala_mpi.train.machine import libraries, placement, storage
-from gala_mpi.train.machine.findings import FAIL, OK, WARN, Finding, merge
-from gala_mpi.units import in_units, spans
+from gala_mpi.train import preflight as libraries
+from gala_mpi.train import preflight as placement
+from gala_mpi.train import preflight as storage
+from gala_mpi.train.preflight import FAIL, OK, WARN, Finding, merge
+from gala_mpi.units import format_bytes, spans
 
 MPICH, OPENMPI = "MPICH Version: 5.0.2", "Open MPI v5.0.11, package: ..."
 SRUN = libraries.Launch("srun", 4, 0)
@@ -59,7 +61,7 @@ def test_findings_that_differ_in_their_ranks_alone_are_one() -> None:
 
 def test_numbers_for_people() -> None:
     assert [spans(ranks) for ranks in ((3,), (0, 1), (7, 0, 1, 2))] == ["rank 3", "ranks 0-1", "ranks 0-2,7"]
-    sizes = [in_units(nbytes) for nbytes in (0, 999, 1_000, 67_108_864, 6_720_000, 999_600_000, 2.4e13, 5e17)]
+    sizes = [format_bytes(nbytes) for nbytes in (0, 999, 1_000, 67_108_864, 6_720_000, 999_600_000, 2.4e13, 5e17)]
     assert sizes == ["0 bytes", "999 bytes", "1 kB", "67 MB", "6.7 MB", "1 GB", "24 TB", "500 PB"]
 
 
@@ -195,8 +197,8 @@ def test_windows_must_be_unified() -> None:
 # Cores
 
 
-def place(cpus: set[int], node: str = "a", cores: int = 8, omp: str = "", given: int = 0) -> placement.Placed:
-    return placement.Placed(node, frozenset(cpus), cores, omp, given)
+def place(cpus: set[int], node: str = "a", cores: int = 8, omp: str = "", given: int = 0) -> placement.RankPlacement:
+    return placement.RankPlacement(node, frozenset(cpus), cores, omp, given)
 
 
 @pytest.mark.parametrize(
@@ -212,7 +214,9 @@ def place(cpus: set[int], node: str = "a", cores: int = 8, omp: str = "", given:
         ([place({0, 1}), place({4, 5}), place({1, 4})], [(OK, (0, 1, 2))]),  # joined by the last
     ],
 )
-def test_ranks_that_share_cores(places: list[placement.Placed], expected: list[tuple[str, tuple[int, ...]]]) -> None:
+def test_ranks_that_share_cores(
+    places: list[placement.RankPlacement], expected: list[tuple[str, tuple[int, ...]]]
+) -> None:
     findings = placement.bindings(places, SRUN, MPICH)
     assert [(finding.status, finding.ranks) for finding in findings] == expected
     # Of ranks that are all on one core a run is told however few its node has.
@@ -324,14 +328,14 @@ def test_what_a_killed_run_left_under_this_process_number_is_removed_or_told(
 ) -> None:
     """MPICH would wait for it for ever, or end."""
     monkeypatch.setattr(storage, "SHARED_MEMORY", tmp_path)
-    assert storage.way_barred(0xAB) == ""
+    assert storage.clear_stale_segments(0xAB) == ""
     names = ("mpich_shm_ab_0", "mpich_shm_ab_1", "mpich_shm_abc_0", "mpich_shm_cd_0", "mine_ab_0")
     for name in names:
         (tmp_path / name).touch()
-    assert storage.way_barred(0xAB) == ""
+    assert storage.clear_stale_segments(0xAB) == ""
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(names[2:])
     (tmp_path / names[0]).mkdir()  # which cannot be unlinked either
-    said = storage.way_barred(0xAB)
+    said = storage.clear_stale_segments(0xAB)
     assert str(tmp_path / names[0]) in said and (tmp_path / names[0]).owner() in said and "fix: retry" in said
 
 
@@ -407,7 +411,7 @@ def test_between_gpus_that_are_not_nvidias_messages_take_no_way_of_their_own(mon
     torch = pytest.importorskip("torch")
     for name in ("gpus_present", "torch_devices"):
         monkeypatch.setattr(gpu_checks, name, lambda *_: 1)
-    monkeypatch.setattr(gpu_checks, "kernel_fault", lambda _: None)
+    monkeypatch.setattr(gpu_checks, "gpu_kernel_error", lambda _: None)
     monkeypatch.setattr(torch.version, "hip", "6.4")
     assert gpu_checks.assigned_gpu(0) is None
 

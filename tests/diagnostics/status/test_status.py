@@ -15,14 +15,13 @@ from conftest import MPIS, Once
 
 from gala_mpi.cli.main import parse_options
 from gala_mpi.diagnostics import status
-from gala_mpi.diagnostics.status import StatusOptions, status_of
-from gala_mpi.errors import UsageError
-from gala_mpi.exit_codes import MEANING
+from gala_mpi.diagnostics.status import StatusOptions, read_status
+from gala_mpi.errors import MEANING, UsageError
 from gala_mpi.runs import lease
 from gala_mpi.runs.checkpoint import CheckpointFolder, encode, read
 from gala_mpi.runs.lease import End, write_lease
 from gala_mpi.runs.outcome import ENDED
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.run_folder import read_run_id
 
 KEYS = {"run", "state", "code", "segment", "steps", "total_steps", "signal"}
 
@@ -59,8 +58,8 @@ def test_a_finished_run_says_so(run: Path) -> None:
 
 @pytest.mark.parametrize("code", [1, 3, 4, 5, 75])
 def test_the_exit_code_is_that_of_the_run(code: int, run: Path) -> None:
-    write_lease(run, run_id_of(run), 0, End(ended=code != 5, code=code, steps=320))
-    found = status_of(run)
+    write_lease(run, read_run_id(run), 0, End(ended=code != 5, code=code, steps=320))
+    found = read_status(run)
     assert (found.code, found.steps, found.state, found.signal) == (code, 320, MEANING[code], 0)
     said, greatest = report([str(run), str(run), "--only", "code", "steps"])
     assert (said, greatest) == (f"{code} 320\n{code} 320", code)
@@ -68,14 +67,14 @@ def test_the_exit_code_is_that_of_the_run(code: int, run: Path) -> None:
 
 def test_a_run_that_was_killed_can_be_resumed(run: Path) -> None:
     """Its steps are those of its last checkpoint."""
-    write_lease(run, run_id_of(run), 0)
-    found = status_of(run)
+    write_lease(run, read_run_id(run), 0)
+    found = read_status(run)
     assert (found.state, found.code, found.steps) == ("killed", 75, 640)
     assert report([str(run)])[0].endswith(f"(exit code 75); continue with --resume {run}")
     # It was begun again, and killed before it had written a lease.
-    write_lease(run, run_id_of(run), 0, End(ended=True, code=0))
+    write_lease(run, read_run_id(run), 0, End(ended=True, code=0))
     (run / "config.1.toml").write_bytes((run / "config.toml").read_bytes())
-    assert status_of(run).state == "killed" and status_of(run).segment == 1
+    assert read_status(run).state == "killed" and read_status(run).segment == 1
 
 
 @pytest.mark.parametrize(
@@ -92,8 +91,8 @@ def test_a_killed_run_of_several_ranks_has_the_steps_that_a_resume_counts(exchan
     early = dataclasses.replace(late, rank=0, update=2, agent_steps=128, total_steps=256, time_s=0)
     for facts in (late, early):
         CheckpointFolder(run, facts.rank).save(checkpoint.tensors, facts, best=False)
-    write_lease(run, run_id_of(run), 0)
-    assert status_of(run).steps == steps
+    write_lease(run, read_run_id(run), 0)
+    assert read_status(run).steps == steps
 
 
 def test_the_last_checkpoint_may_be_any_ranks(run: Path) -> None:
@@ -104,36 +103,36 @@ def test_the_last_checkpoint_may_be_any_ranks(run: Path) -> None:
     shutil.rmtree(last.parent)
     early = dataclasses.replace(checkpoint.facts, size=2, update=2, agent_steps=128, total_steps=128)
     CheckpointFolder(run, 0).save(checkpoint.tensors, early, best=False)
-    write_lease(run, run_id_of(run), 0)
-    assert status_of(run).steps == 640
+    write_lease(run, read_run_id(run), 0)
+    assert read_status(run).steps == 640
 
 
 def test_a_run_of_an_older_version_has_ended(run: Path) -> None:
-    write_lease(run, run_id_of(run), 0, End(ended=True))
-    found = status_of(run)
+    write_lease(run, read_run_id(run), 0, End(ended=True))
+    found = read_status(run)
     assert (found.state, found.code, found.steps) == ("finished", 0, 640)
     config = run / "config.toml"
     config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 641"))
-    found = status_of(run)
+    found = read_status(run)
     assert (found.state, found.code, found.steps) == (ENDED, 75, 640)
 
 
 def test_damaged_checkpoints_have_no_steps(run: Path) -> None:
-    write_lease(run, run_id_of(run), 0)
+    write_lease(run, read_run_id(run), 0)
     for path in run.glob("checkpoints/rank-00000/*"):
         path.write_bytes(b"\xff" * 64)
-    assert status_of(run).steps == 0
+    assert read_status(run).steps == 0
     # Killed before it had written more.
     for path in run.iterdir():
         if path.name not in ("run.json", "lease.json"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-    assert status_of(run).total_steps == 0
+    assert read_status(run).total_steps == 0
 
 
 @pytest.mark.parametrize("damage", ["run.json", "lease.json", "code", "config.toml"])
 def test_what_is_no_run_is_told(damage: str, run: Path) -> None:
     if damage == "code":
-        (run / "lease.json").write_text(json.dumps({"run_id": run_id_of(run), "segment": 0, "code": "0"}))
+        (run / "lease.json").write_text(json.dumps({"run_id": read_run_id(run), "segment": 0, "code": "0"}))
     else:
         (run / damage).write_text("nothing")
     with pytest.raises(UsageError, match=f"^RUN: .*{run}.*{'lease.json' if damage == 'code' else damage}"):
@@ -158,7 +157,7 @@ def test_runs_must_be_named(run: Path) -> None:
 
 
 def test_a_run_that_ended_before_its_budget_is_told_how_to_continue_unless_it_had_a_target(run):
-    write_lease(run, run_id_of(run), 0, End(ended=True, code=0, steps=320))
+    write_lease(run, read_run_id(run), 0, End(ended=True, code=0, steps=320))
     said, code = report([str(run)])
     assert code == 0 and said.endswith(f"--resume {run}")
     config = run / "config.toml"
@@ -178,8 +177,8 @@ def test_a_run_at_its_time_limit_has_not_finished(code, run):
     last = read(CheckpointFolder(run, 0).newest_first()[0], 10**8)
     last.facts.config["run"]["time_limit_s"] = last.facts.time_s
     last.path.write_bytes(encode(last.tensors, last.facts))
-    write_lease(run, run_id_of(run), 0, End(ended=True, code=code, steps=640))
-    assert status_of(run).state.startswith("finished")
+    write_lease(run, read_run_id(run), 0, End(ended=True, code=code, steps=640))
+    assert read_status(run).state.startswith("finished")
     config = run / "config.toml"
     config.write_text(config.read_text().replace("total_steps = 640", "total_steps = 900\nstop_at_return = 500"))
     said, exit_code = report([str(run)])
@@ -191,10 +190,10 @@ def test_the_time_limit_is_found_in_a_copy_without_checkpoints(limit_s, state, r
     shutil.rmtree(run / "checkpoints")
     with h5py.File(run / "rank-00000.h5", "r+") as file:
         file.attrs["config"] = json.dumps({"run": {"time_limit_s": limit_s}})
-    write_lease(run, run_id_of(run), 0, End(ended=True, code=0, steps=320))
-    assert status_of(run).state == state
+    write_lease(run, read_run_id(run), 0, End(ended=True, code=0, steps=320))
+    assert read_status(run).state == state
 
 
 def test_steps_that_could_not_be_written_do_not_count(run):
-    write_lease(run, run_id_of(run), 0, End(ended=False, code=5, steps=900))
-    assert status_of(run).steps == 640
+    write_lease(run, read_run_id(run), 0, End(ended=False, code=5, steps=900))
+    assert read_status(run).steps == 640

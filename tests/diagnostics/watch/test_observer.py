@@ -15,12 +15,11 @@ from simulated_run import ALONE, SimulatedRun
 
 from gala_mpi.cli.main import parse_options
 from gala_mpi.diagnostics.watch import command, observer
-from gala_mpi.diagnostics.watch.course import MOST_POINTS, CurvePoints
 from gala_mpi.diagnostics.watch.observer import Observer
-from gala_mpi.diagnostics.watch.view import View
+from gala_mpi.diagnostics.watch.view import MOST_POINTS, CurvePoints, View
 from gala_mpi.errors import UsageError
 from gala_mpi.runs import lease
-from gala_mpi.runs.growing_file import growing_file
+from gala_mpi.runs.reader import growing_file
 from gala_mpi.runs.run_folder import create_run
 from gala_mpi.settings import EnvironmentConfig, RecordConfig, RunConfig, TrainConfig
 

@@ -5,8 +5,8 @@ import math
 import pytest
 from simulated_run import SimulatedRun
 
-from gala_mpi.diagnostics.watch.lines import status_line
 from gala_mpi.diagnostics.watch.observer import Observer
+from gala_mpi.diagnostics.watch.view import status_line
 
 
 @pytest.mark.parametrize(("budget", "said"), [(800_000, "0:15:00 left"), (64, "finishing")])

@@ -25,7 +25,7 @@ from harness.launch import program_of
 from long_runs import has_rows
 from run_tables import rows
 
-from gala_mpi.diagnostics.status import status_of
+from gala_mpi.diagnostics.status import read_status
 from gala_mpi.runs.run_folder import rank_file
 from gala_mpi.units import spans
 
@@ -368,7 +368,7 @@ def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Pat
     args = ("--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--on-divergence", "stop")
     done = mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": "1:30"})
     assert done.returncode == 4, done.stderr
-    assert "diverged: rank 1" in done.stdout and status_of(run).code == 4
+    assert "diverged: rank 1" in done.stdout and read_status(run).code == 4
     last = rows(run, 1, "updates")[-1]
     assert last["update"] == 30 and last["divergences"] == 1
     assert sum(int(rows(run, rank, "updates")["agent_steps"][-1]) for rank in (0, 2)) > 35_000

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from gala_mpi.gossip.membership import neighbours
-from gala_mpi.gossip.membership.neighbours import InNeighbour, InNeighbours
-from gala_mpi.gossip.topology.rules import Weights
+from gala_mpi.gossip import traffic as neighbours
+from gala_mpi.gossip.graphs import Weights
+from gala_mpi.gossip.traffic import InNeighbour, InNeighbours
 
 TIMEOUT_S = 60.0
 

@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 from conftest import ROUND_TRIPS_S, SUPPORT, Mpi, round_trips
 
-from gala_mpi.gossip.membership.detector import FailureDetector
-from gala_mpi.gossip.membership.news import Standbys, standbys_among
+from gala_mpi.gossip.membership_rules import FailureDetector, Standbys, standbys_among
 
 PROGRAM = str(SUPPORT / "programs" / "roster_properties.py")
 TIMEOUT_S = 10.0

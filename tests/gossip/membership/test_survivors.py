@@ -11,8 +11,7 @@ from harness.cluster import Cluster
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gala_mpi.gossip.topology import TOPOLOGIES, Topology, make_topology
-from gala_mpi.gossip.topology.connectivity import is_one_graph, ring_neighbours
+from gala_mpi.gossip.topology import TOPOLOGIES, Topology, is_one_graph, make_topology, ring_neighbours
 
 PLACED = [("hierarchical", nodes) for nodes in ("aaaabbbb", "aabbccdd", "aaaaabbc")]
 PROGRAM = str(SUPPORT / "programs" / "survivors.py")

@@ -3,8 +3,8 @@
 import pytest
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.gossip.topology import edge_file
-from gala_mpi.gossip.topology.edge_list import read_edge_list
+from gala_mpi.gossip import edge_list as edge_file
+from gala_mpi.gossip.edge_list import read_edge_list
 
 
 def test_the_number_of_edges_is_limited(tmp_path, monkeypatch):

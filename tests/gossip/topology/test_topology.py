@@ -18,19 +18,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import gala_mpi
-from gala_mpi.diagnostics.topology.measures import diameter, is_doubly_stochastic, measure, spectral_gap
+from gala_mpi.diagnostics.topology_measures import diameter, is_doubly_stochastic, measure, spectral_gap
 from gala_mpi.errors import ConfigError
+from gala_mpi.gossip import effective_neighbours as mixing
+from gala_mpi.gossip.effective_neighbours import effective_neighbours
 from gala_mpi.gossip.topology import (
     TOPOLOGIES,
     Topology,
+    is_one_graph,
     make_changing_topology,
     make_topology,
-    mixing,
     mixing_weights,
-    warning_of,
+    topology_warning,
 )
-from gala_mpi.gossip.topology.connectivity import is_one_graph
-from gala_mpi.gossip.topology.mixing import effective_neighbours
 
 
 @st.composite
@@ -360,8 +360,8 @@ def test_a_ring_is_worth_eleven_ranks_however_long_it_is() -> None:
     for size in (64, 1000, 4096):
         assert effective_neighbours(make_topology("ring", size)) == pytest.approx(11, rel=1e-3)
     assert effective_neighbours(make_topology("complete", 4096)) == pytest.approx(4096)
-    assert warning_of(make_topology("ring", 16)) and not warning_of(make_topology("ring", 15))
-    assert not warning_of(make_topology("one-peer-exponential", 16))
+    assert topology_warning(make_topology("ring", 16)) and not topology_warning(make_topology("ring", 15))
+    assert not topology_warning(make_topology("one-peer-exponential", 16))
 
 
 @pytest.mark.parametrize("name", ["hierarchical", "base-3", "star"])

@@ -18,13 +18,13 @@ from policies import atari, mlp
 from rollouts import rollout_of
 
 from gala_mpi import _learning
-from gala_mpi.envs.environments import RankSimulators, Simulators
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.learning.algorithms.a2c.losses import actor_critic_loss
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
-from gala_mpi.learning.algorithms.schedule import learning_rate, rate_of_share
+from gala_mpi.envs.simulators import RankSimulators, Simulators
+from gala_mpi.learning.a2c import actor_critic_loss
+from gala_mpi.learning.optimisers import OPTIMISERS
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.learning.rollout.steps import Rollout
+from gala_mpi.learning.schedule import learning_rate, rate_of_share
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)

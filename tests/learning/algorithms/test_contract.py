@@ -19,11 +19,11 @@ from gala_analysis.report.page import page
 from gala_analysis.runs import read_run
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Loop, Peers
+from gala_mpi.learning.algorithm import Loop, Peers
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig, TrainConfig
 from gala_mpi.settings.algorithms import ALGORITHMS, OffPolicySpec, OnPolicySpec, spec_for
-from gala_mpi.train.assembly.device import device_for
+from gala_mpi.train.model import device_for
 
 DECLARATIONS = """dict(
     reinforce=OnPolicySpec(name="REINFORCE", implementation="reinforce:Reinforce", preset="cartpole", family="new"),

@@ -10,14 +10,12 @@ import torch
 from gymnasium.spaces import Box, Discrete
 from learners import make_algorithm
 
-from gala_mpi.envs.environments import RankSimulators
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.learning.algorithms.ppo.heuristics import discount
-from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
-from gala_mpi.settings.derive import for_ranks
-from gala_mpi.train.settings.defaults import for_spaces
-from gala_mpi.train.settings.resolve import resolve
-from gala_mpi.train.settings.surprises import unused
+from gala_mpi.learning.ppo import Coefficients, Samples, discount, total_loss
+from gala_mpi.settings.resolve import for_ranks
+from gala_mpi.train.configure import resolve, unused
+from gala_mpi.train.scaling import for_spaces
 
 
 class Tank(gymnasium.Env):

@@ -12,7 +12,7 @@ from learners import update
 from meta_gpu import agent, meta_gpu
 from toy_rank import toy_rank
 
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
+from gala_mpi.learning.on_policy import compute_returns
 from gala_mpi.settings import LearnerConfig, PolicyConfig
 
 CONFIG = LearnerConfig(algorithm="ppo", interleave=True, optimiser="adam", rollout_steps=40, gae_lambda=0.9)
@@ -41,7 +41,7 @@ def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_t
     rank.flat.data.normal_(0, 0.5, generator=torch.Generator().manual_seed(1))
     assert [float(rank.update().clip_fraction) for _ in range(4)] == [0] * 4
     rollout = rank.learner.collect(0.0, measure=False)
-    expected = returns_of(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.engine.taken()[1])
+    expected = compute_returns(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.engine.taken()[1])
     torch.testing.assert_close(rank.learner._epoch.returns, expected)
     rows = torch.cat([torch.as_tensor(part).flatten() for part in rank.learner._draw_minibatches()])
     assert sorted(rows.tolist()) == list(range(expected.numel()))

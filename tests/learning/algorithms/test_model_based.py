@@ -21,16 +21,15 @@ from model_based_learners import (
 )
 
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Saved
-from gala_mpi.learning.algorithms.model_based.evidence import Evidence
-from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
-from gala_mpi.learning.algorithms.model_based.gradients import ModelAutograd
-from gala_mpi.learning.algorithms.model_based.imagination import Imagination
-from gala_mpi.learning.algorithms.model_based.networks import Actor, Network
-from gala_mpi.learning.algorithms.model_based.regression import ridge
-from gala_mpi.learning.algorithms.model_based.world import step_features
-from gala_mpi.learning.algorithms.off_policy.replay import ReplayBuffer
-from gala_mpi.train.callbacks.builtin import ProgressDisplay
+from gala_mpi.learning.algorithm import Saved
+from gala_mpi.learning.model_based.evidence import Evidence
+from gala_mpi.learning.model_based.experience import Experience, Units
+from gala_mpi.learning.model_based.learner import Imagination
+from gala_mpi.learning.model_based.losses import ModelAutograd
+from gala_mpi.learning.model_based.regression import ridge
+from gala_mpi.learning.model_based.world import Actor, Network, step_features
+from gala_mpi.learning.replay import ReplayBuffer
+from gala_mpi.train.builtin_callbacks import ProgressDisplay
 
 
 @torch.no_grad()

@@ -6,8 +6,8 @@ from known_rewards import settings_for
 from model_based_learners import ROW, started, train
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.learning.algorithms.base import Inherited, Saved
-from gala_mpi.learning.algorithms.model_based.inheritance import Inheritance
+from gala_mpi.learning.algorithm import Inherited, Saved
+from gala_mpi.learning.model_based.evidence import Inheritance
 
 pytestmark = pytest.mark.extended
 

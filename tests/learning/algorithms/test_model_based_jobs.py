@@ -11,8 +11,8 @@ import gala_mpi
 from gala_analysis.report.findings import find
 from gala_analysis.report.model import trusts
 from gala_analysis.runs import read_run
-from gala_mpi.runs.prediction import read_prediction
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.runs.json_files import read_prediction
+from gala_mpi.runs.run_folder import read_run_id
 
 PROGRAM = """
 import gala_mpi
@@ -47,7 +47,7 @@ def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mp
     assert trusts(find(read_run(tmp_path / "first"), "first")).tone == "good"
     assert done.stdout.count("model: continues that of") == 2
     for run in ("first", "heir", "crew"):
-        assert read_prediction(tmp_path / run, run_id_of(tmp_path / run)).courses[-1].name == "reward"
+        assert read_prediction(tmp_path / run, read_run_id(tmp_path / run)).courses[-1].name == "reward"
     for kind in ("c", "pt2"):
         out = tmp_path / f"policy.{kind}"
         run_export([str(tmp_path / "first"), "--env", "model_based_learners:Tank", "--out", str(out)])

@@ -12,11 +12,10 @@ from model_based_learners import started, train
 from gala_mpi.control.disturbances import LATE, Actuators, with_noise
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.transitions import transition_type
-from gala_mpi.learning.algorithms.model_based.experience import Experience, Units
-from gala_mpi.learning.algorithms.model_based.gradients import ROWS
-from gala_mpi.learning.algorithms.model_based.losses import policy_loss
-from gala_mpi.learning.algorithms.model_based.mismatch import Mismatches
+from gala_mpi.envs.steps import transition_type
+from gala_mpi.learning.model_based.experience import Experience, Units
+from gala_mpi.learning.model_based.losses import ROWS, policy_loss
+from gala_mpi.learning.model_based.mismatch import Mismatches
 
 LAYOUT = HistoryLayout(3, 2, 2, 3)
 # The first actuator rests at a bound, and the second in its middle.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from gala_mpi.learning.algorithms.noise import perturbed
+from gala_mpi.learning.optimisers import perturbed
 
 
 def noise_of(norm: float, stream: tuple[int, ...]) -> torch.Tensor:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS, Optimiser
+from gala_mpi.learning.optimisers import OPTIMISERS, Optimiser
 from gala_mpi.settings import LearnerConfig
 
 CONFIG = LearnerConfig()

@@ -13,9 +13,8 @@ from policies import policy_for
 from rollouts import rollout_of
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.algorithms.ppo.heuristics import standardised
-from gala_mpi.learning.algorithms.ppo.losses import Coefficients, Samples, total_loss
+from gala_mpi.learning.on_policy import compute_returns
+from gala_mpi.learning.ppo import Coefficients, Samples, standardised, total_loss
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig
 
 CONFIG = LearnerConfig(
@@ -61,7 +60,9 @@ def test_returns_with_a_trace_are_those_of_generalised_advantage_estimation() ->
     terminated = rng.random((6, 4)) < 0.2
     truncated = (rng.random((6, 4)) < 0.2) & ~terminated
     arrays = (rewards, terminated, truncated, cut_values, last)
-    found = returns_of(rollout_of(*(array.tolist() for array in arrays)), 0.9, 0.8, torch.from_numpy(values).float())
+    found = compute_returns(
+        rollout_of(*(array.tolist() for array in arrays)), 0.9, 0.8, torch.from_numpy(values).float()
+    )
     advantage, following = np.zeros(4), last
     for t in reversed(range(6)):
         after = np.where(terminated[t], 0, np.where(truncated[t], cut_values[t], following))

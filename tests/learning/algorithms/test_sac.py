@@ -12,13 +12,12 @@ from gymnasium.wrappers import TransformObservation, TransformReward
 from sac_learners import configured, started
 
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.envs.transitions import transition_type
+from gala_mpi.envs.steps import transition_type
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import Earlier, Loop, Saved
-from gala_mpi.learning.algorithms.off_policy.replay import FEW_NEW_ROWS, ReplayBuffer
-from gala_mpi.learning.algorithms.sac.heuristics import HEURISTICS, caution
-from gala_mpi.learning.algorithms.sac.learner import SAC
+from gala_mpi.learning.algorithm import Earlier, Loop, Saved
 from gala_mpi.learning.policies.distributions import SquashedGaussian
+from gala_mpi.learning.replay import FEW_NEW_ROWS, ReplayBuffer
+from gala_mpi.learning.sac import HEURISTICS, SAC, caution
 
 UNIT = Box(-1, 1, (1,))
 ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))

@@ -6,7 +6,7 @@ import pytest
 from learners import make_learner, update
 
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
 from gala_mpi.settings.files import load_preset
 
@@ -19,7 +19,7 @@ ATARI = load_preset("atari")
 def test_only_the_floor_brings_exploration_back(floor, recovers, fused):
     simulators = make_simulators(EnvironmentConfig(env="CartPole-v1", simulators=4), 1)
     policy = make_policy(
-        PolicyConfig(probability_floor=floor), simulators.observations, simulators.actions, drawn_by(1)
+        PolicyConfig(probability_floor=floor), simulators.observations, simulators.actions, parameter_generator(1)
     )
     policy.heads[0][-1].bias.data[0] = 25
     settings = replace(ATARI.learner, centre_gradients=False, rollout_steps=5)

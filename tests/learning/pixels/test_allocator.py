@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gala_mpi.learning.pixels import allocator
+from gala_mpi.learning.pixels import tuning as allocator
 
 PROGRAM = """
 import runpy, sys

@@ -16,7 +16,7 @@ from torch import nn
 from gala_mpi.cli.train import parse
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithms.base import algorithm_class
+from gala_mpi.learning.algorithm import algorithm_class
 from gala_mpi.learning.pixels.gradient_centring import NEWEST, Centring, count_means, rollout_weight
 from gala_mpi.learning.pixels.tape import WEIGHTED
 from gala_mpi.learning.policies.networks import Policy

@@ -8,7 +8,7 @@ import torch
 from gymnasium import spaces
 
 from gala_mpi.envs.spaces import Observations
-from gala_mpi.learning.pixels.frames import FARTHEST, LEAST_DEVIATION, NormalisedFrames, pixels_of
+from gala_mpi.learning.pixels.frames import FARTHEST, LEAST_DEVIATION, NormalisedFrames, count_pixels
 from gala_mpi.settings import EnvironmentConfig
 
 SEEN = Observations.of(spaces.Box(0, 255, (4, 9, 7), np.uint8))
@@ -64,4 +64,4 @@ def test_statistics_that_others_change_count_from_the_next_rollout_on() -> None:
 
 def test_the_setting_is_for_atari_alone() -> None:
     settings = [("ALE/Pong-v5", True), ("ALE/Pong-v5", False), ("MinAtar/Breakout-v1", True)]
-    assert [pixels_of(EnvironmentConfig(env, normalise_frames=asked), SEEN) for env, asked in settings] == [63, 0, 0]
+    assert [count_pixels(EnvironmentConfig(env, normalise_frames=asked), SEEN) for env, asked in settings] == [63, 0, 0]

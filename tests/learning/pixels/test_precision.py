@@ -11,8 +11,8 @@ import torch
 from gymnasium import spaces
 
 from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.learning.pixels import precision
-from gala_mpi.learning.policies.networks import drawn_by, make_policy
+from gala_mpi.learning.pixels import tuning as precision
+from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.settings import PolicyConfig
 
 
@@ -24,14 +24,14 @@ def test_the_best_trials_count_and_a_hopeless_one_is_the_last(
     clock = itertools.chain.from_iterable((0, time_s) for time_s in times_s)
     monkeypatch.setattr(precision, "time", SimpleNamespace(thread_time=lambda: next(clock)))
     seen = Observations.of(spaces.Box(0, 1, (10, 10, 4), np.uint8))
-    policy = make_policy(PolicyConfig(core=core), seen, Actions.of(spaces.Discrete(3)), drawn_by(1))
+    policy = make_policy(PolicyConfig(core=core), seen, Actions.of(spaces.Discrete(3)), parameter_generator(1))
     found = precision.speed_of_bfloat16(policy, torch.zeros(2, *seen.shape, dtype=torch.uint8), several=several)
     assert found == pytest.approx(speed) and next(clock, None) is None
 
 
 def test_a_network_that_cannot_compute_in_bfloat16_gets_float32() -> None:
     seen = Observations.of(spaces.Box(0, 1, (10, 10, 4), np.uint8))
-    policy = make_policy(PolicyConfig(), seen, Actions.of(spaces.Discrete(3)), drawn_by(1))
+    policy = make_policy(PolicyConfig(), seen, Actions.of(spaces.Discrete(3)), parameter_generator(1))
 
     def refuse(_module: object, _given: object, features: torch.Tensor) -> None:
         if features.dtype == torch.bfloat16:

@@ -9,18 +9,18 @@ from gymnasium import spaces
 from gymnasium.wrappers import FilterObservation
 from robots import Robot
 
-from gala_mpi.envs.environments import RankSimulators
+from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.envs.spaces import Observations
-from gala_mpi.envs.vector_env import SerialVectorEnv
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.learning.policies.bodies import Inputs
 from gala_mpi.learning.policies.normalisation import (
+    NormalisedInputs,
     Normaliser,
     RunningStatistics,
-    moments_of,
     normalised,
+    shared_moments,
 )
-from gala_mpi.learning.policies.normalised_inputs import NormalisedInputs
 from gala_mpi.settings import LearnerConfig
 
 GAMMA = 0.9
@@ -133,10 +133,10 @@ def test_numbers_beside_an_image_are_normalised_and_the_image_is_not() -> None:
     raw, shown = (RankSimulators(SerialVectorEnv([Robot] * 8)) for _ in range(2))
     shown = normalised(shown, config)
     given, seen = raw.reset(1), shown.reset(1)
-    assert moments_of(shown).shape == (3, 2) and np.array_equal(seen[:, :-2], given[:, :-2])
+    assert shared_moments(shown).shape == (3, 2) and np.array_equal(seen[:, :-2], given[:, :-2])
     joints = given[:, -2:].astype(np.float64)
     np.testing.assert_allclose(seen[:, -2:], (joints - joints.mean(0)) / joints.std(0), rtol=1e-5)
-    assert np.array_equal(NormalisedInputs(raw.observations, moments_of(shown)).of(torch.from_numpy(given)), seen)
+    assert np.array_equal(NormalisedInputs(raw.observations, shared_moments(shown)).of(torch.from_numpy(given)), seen)
     camera = RankSimulators(SerialVectorEnv([lambda: FilterObservation(Robot(), ["camera"])]))
     with pytest.raises(ConfigError, match=r"^--normalise-observations: .* only images; .* --image-scale"):
         normalised(camera, config)

@@ -9,8 +9,8 @@ from conftest import SUPPORT
 from spiky import error
 
 import gala_mpi
-from gala_mpi.envs.environments import Step
-from gala_mpi.gossip.moments import merge
+from gala_mpi.envs.simulators import Step
+from gala_mpi.gossip.state import merge
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.learning.policies.outliers import RewardOutliers, Warnings
 

@@ -14,7 +14,7 @@ from policies import policy_for
 from scripted_episodes import MODES
 from torch.distributions import Categorical
 
-from gala_mpi.envs.environments import Step
+from gala_mpi.envs.simulators import Step
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.settings import LearnerConfig
 

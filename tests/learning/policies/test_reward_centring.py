@@ -5,8 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from gala_mpi.learning.policies.normalisation import Normaliser
-from gala_mpi.learning.policies.reward_centring import RewardCentring
+from gala_mpi.learning.policies.normalisation import Normaliser, RewardCentring
 
 REWARDS = np.random.default_rng(0).normal(size=(300, 4))
 

@@ -8,10 +8,10 @@ import torch
 from gymnasium.spaces import Box
 
 from gala_mpi.control.history import HistoryLayout
-from gala_mpi.envs.reward_terms import Applied, Sensor
+from gala_mpi.envs.kinds.kind import Applied, Sensor
 from gala_mpi.envs.spaces import Actions
-from gala_mpi.learning.algorithms.model_based.experience import Units
-from gala_mpi.learning.algorithms.model_based.program import compile_term
+from gala_mpi.learning.model_based.experience import Units
+from gala_mpi.learning.model_based.program import compile_term
 from gala_mpi.learning.policies.normalisation import Normaliser
 
 DRAWS = np.random.default_rng(0).uniform(-2, 2, (400, 1))

@@ -16,12 +16,12 @@ from learners import Eager, joined
 from policies import policy_for
 from same_steps import ODD
 
-from gala_mpi.envs.environments import Simulators, Step
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.rollout import collector as rollout_module
-from gala_mpi.learning.rollout import staging
+from gala_mpi.learning.rollout import devices as staging
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig
 

@@ -9,9 +9,8 @@ import torch
 from learners import update
 from meta_gpu import DEVICE, GpuFault, agent, meta_gpu
 
-from gala_mpi.learning.algorithms.descent import Descent
-from gala_mpi.learning.algorithms.optimisers import OPTIMISERS
-from gala_mpi.learning.rollout.cuda_graph import CudaGraph
+from gala_mpi.learning.optimisers import OPTIMISERS, Descent
+from gala_mpi.learning.rollout.devices import CudaGraph
 from gala_mpi.settings import LearnerConfig
 
 # Everything that has a schedule changes between two updates.

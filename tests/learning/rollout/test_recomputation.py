@@ -9,7 +9,7 @@ from policies import policy_for
 
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.pixels.tape import Tape, serves
-from gala_mpi.learning.rollout.recomputation import Recomputation
+from gala_mpi.learning.rollout.engines import Recomputation
 
 STEPS, COUNT = 4, 3
 SPACE = spaces.Box(-1, 1, (5,))

@@ -13,20 +13,20 @@ from rollouts import rollout_of
 from scripted import vector
 from scripted_episodes import LIVES, MODES, TERMINATES, TRUNCATES
 
-from gala_mpi.envs.environments import Episode, RankSimulators
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.rows import LearningRules
-from gala_mpi.learning.algorithms.on_policy.returns import returns_of
-from gala_mpi.learning.policies.inputs import Inputs
+from gala_mpi.envs.simulators import Episode, RankSimulators
+from gala_mpi.envs.vector import LearningRules
+from gala_mpi.learning.on_policy import compute_returns
+from gala_mpi.learning.policies.bodies import Inputs
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.collector import Collector
-from gala_mpi.learning.rollout.rollout import Rollout
+from gala_mpi.learning.rollout.steps import Rollout
 from gala_mpi.settings import EnvironmentConfig
 
 
 def n_step_returns(rollout: Rollout, gamma: float) -> torch.Tensor:
     """Without a trace: values do not matter."""
-    return returns_of(rollout, gamma, 1.0, torch.full_like(rollout.rewards, torch.nan))
+    return compute_returns(rollout, gamma, 1.0, torch.full_like(rollout.rewards, torch.nan))
 
 
 def column(values: list[float]) -> list[list[float]]:

@@ -10,10 +10,9 @@ from foam_cases import append, channel, listed, load, write
 from gala_mpi.cli.inspect import draft_task
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError
-from gala_mpi.plants.openfoam.case import Case
+from gala_mpi.plants.openfoam.actuators import find_axis
+from gala_mpi.plants.openfoam.case import Case, Faces
 from gala_mpi.plants.openfoam.foam_file import number, read_dictionary
-from gala_mpi.plants.openfoam.mesh import Faces
-from gala_mpi.plants.openfoam.rotation import find_axis
 from gala_mpi.plants.plant_env import PlantEnv
 
 JET = 'jet = { type = "blowing", patch = "floor" }'

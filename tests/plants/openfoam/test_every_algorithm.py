@@ -8,7 +8,7 @@ from foam_cases import both_builds, openfoam_fixture  # noqa: F401
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import load_task
+from gala_mpi.plants.task import load_task
 
 PROGRAM = """
 import gala_mpi

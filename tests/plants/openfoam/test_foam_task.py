@@ -18,12 +18,10 @@ from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.openfoam.actuators import Actuators, read_actuators
 from gala_mpi.plants.openfoam.case import Case, unit_of
-from gala_mpi.plants.openfoam.columns import Sensors
 from gala_mpi.plants.openfoam.foam_file import field_values, number, read_dictionary
-from gala_mpi.plants.openfoam.gate import Gate
-from gala_mpi.plants.openfoam.programs import Programs
-from gala_mpi.plants.openfoam.sensors import Sensor
-from gala_mpi.plants.wiring import load_task
+from gala_mpi.plants.openfoam.sensors import Sensor, Sensors
+from gala_mpi.plants.openfoam.simulation import Gate, Programs
+from gala_mpi.plants.task import load_task
 from gala_mpi.settings import EnvironmentConfig
 
 JET = 'jet = { type = "blowing", patch = "floor" }'

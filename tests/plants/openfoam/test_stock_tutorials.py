@@ -10,9 +10,9 @@ from foam_cases import append, both_builds, openfoam_fixture  # noqa: F401
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.plant_env import PlantEnv
-from gala_mpi.plants.wiring import load_task
-from gala_mpi.runs.comparisons import read_comparisons
-from gala_mpi.runs.run_folder import run_id_of
+from gala_mpi.plants.task import load_task
+from gala_mpi.runs.evaluations import read_comparisons
+from gala_mpi.runs.run_folder import read_run_id
 
 # k-epsilon with an adjusted time step. The case's own probes write only with its fields.
 JUNCTION = """
@@ -109,7 +109,7 @@ def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, once, 
     done = one_mpi.run(1, "-m", "gala_mpi", "eval", "run", *options, cwd=tmp_path, timeout_s=300)
     assert done.returncode == 0, done.stderr
     assert len(list(tmp_path.glob("kept/*/U"))) > 1
-    assert [one.changes for one in read_comparisons(tmp_path / "run", run_id_of(tmp_path / "run"))] == [""]
+    assert [one.changes for one in read_comparisons(tmp_path / "run", read_run_id(tmp_path / "run"))] == [""]
 
 
 @both_builds

@@ -11,8 +11,8 @@ import numpy as np
 from mpi4py import MPI
 
 from gala_mpi import Gossip, NodeGossip
-from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
-from gala_mpi.mpi import openmpi
+from gala_mpi.gossip.membership_rows import HEARTBEAT
+from gala_mpi.mpi import window as openmpi
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 

@@ -12,12 +12,12 @@ from collections.abc import Callable
 
 from mpi4py import MPI
 
-from gala_mpi.envs.environments import Episode
+from gala_mpi.envs.simulators import Episode
 from gala_mpi.episode_means import WINDOW
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
+from gala_mpi.gossip.delivery import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
-from gala_mpi.train.coordination import run_table as module
-from gala_mpi.train.coordination.run_table import RunTable
+from gala_mpi.train import run_table as module
+from gala_mpi.train.run_table import RunTable
 
 DEADLINE_S = 240
 BEFORE = 1_000
@@ -33,7 +33,7 @@ def steps_of(rank: int) -> int:
     return BEFORE + UPDATES * (rank + 1)
 
 
-def returns_of(rank: int) -> list[float]:
+def compute_returns(rank: int) -> list[float]:
     """Rank 0 has few episodes, all others enough."""
     return [100.0 * rank + number for number in range(5 if rank == 0 else UPDATES)]
 
@@ -48,10 +48,10 @@ def poll_until(run_table: RunTable, done: Callable[[], bool]) -> None:
 
 def check_the_end(run_table: RunTable) -> None:
     """All is known exactly."""
-    kept = [returns_of(rank)[-math.ceil(WINDOW / size) :] for rank in range(size)]
+    kept = [compute_returns(rank)[-math.ceil(WINDOW / size) :] for rank in range(size)]
     overview = run_table.overview()
     assert run_table.total_steps == overview.agent_steps == sum(map(steps_of, range(size)))
-    assert overview.episodes == sum(len(returns_of(rank)) for rank in range(size))
+    assert overview.episodes == sum(len(compute_returns(rank)) for rank in range(size))
     assert overview.averaged == sum(map(len, kept))
     assert math.isclose(overview.mean_return, sum(sum(own) / len(own) for own in kept) / size)
     means = {"is_success": 1 / size} | {key: 1e100 * n for n, key in enumerate(KEYS) if n}
@@ -71,7 +71,7 @@ run_table.resume_from([BEFORE] * size, 0)
 assert run_table.total_steps == BEFORE * size
 for update in range(1, UPDATES + 1):
     values = {"is_success": float(rank == 0)} | {key: 1e100 * n for n, key in enumerate(KEYS) if n and rank == size - 1}
-    run_table.note_episodes([Episode(0, value, 1, values) for value in returns_of(rank)[update - 1 : update]])
+    run_table.note_episodes([Episode(0, value, 1, values) for value in compute_returns(rank)[update - 1 : update]])
     run_table.report(BEFORE + update * (rank + 1), rank)
 assert not (rank == 4 and run_table.stop_requested)
 if rank == 4:

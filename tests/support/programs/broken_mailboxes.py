@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, MessageBuffer
-from gala_mpi.gossip.transport.mailbox import FRESH, HEADER, Inbox, MailboxPlace, Message, Outbox
+from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, MessageBuffer
+from gala_mpi.gossip.mailbox import FRESH, HEADER, Inbox, MailboxPlace, Message, Outbox
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 

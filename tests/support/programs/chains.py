@@ -21,9 +21,11 @@ from gala_mpi.diagnostics import status
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
-from gala_mpi.train.callbacks import builtin, state
-from gala_mpi.train.control import heartbeat, stopping
-from gala_mpi.train.records.monitor import per_second
+from gala_mpi.train import builtin_callbacks as builtin
+from gala_mpi.train import callbacks as state
+from gala_mpi.train import heartbeat
+from gala_mpi.train import stop_rule as stopping
+from gala_mpi.train.progress import per_second
 from gala_mpi.units import duration
 
 WORLD = MPI.COMM_WORLD
@@ -310,7 +312,7 @@ def alive():
             watch = Observer(run)
             assert wait_until(lambda: (watch.look(1).steps, watch.look(1).episodes) == (all_steps, 2 * WORLD.size), 60)
             assert watch.look(1).time_s > 0
-            assert wait_until(lambda: status.status_of(run).steps == all_steps, 60)
+            assert wait_until(lambda: status.read_status(run).steps == all_steps, 60)
             found = find(read_run(run), "alive")
             assert len(found.curve) == 2 * WORLD.size and round(found.speed["agent_steps"].sum()) == all_steps
             Path("seen").touch()

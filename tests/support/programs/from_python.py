@@ -33,7 +33,7 @@ from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read
 from gala_mpi.settings import RunConfig, TrainConfig
-from gala_mpi.train.control import heartbeat
+from gala_mpi.train import heartbeat
 from gala_mpi.train.signals import StopRequest
 
 WORLD = MPI.COMM_WORLD

@@ -23,10 +23,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import gala_mpi
 from gala_mpi import _native
 from gala_mpi.gossip import connections
-from gala_mpi.gossip.cuda.device_put import DevicePuts
-from gala_mpi.gossip.cuda.device_traffic import DeviceTraffic
+from gala_mpi.gossip.background import BackgroundOutbox
+from gala_mpi.gossip.cuda.device_traffic import DevicePuts, DeviceTraffic
 from gala_mpi.gossip.cuda.driver import Device
-from gala_mpi.gossip.transport.background import BackgroundOutbox
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 

@@ -24,7 +24,7 @@ from torch import nn
 
 import gala_mpi
 from gala_mpi.gossip.exchange import AllReduce
-from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
+from gala_mpi.gossip.membership_rows import HEARTBEAT
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology, make_topology
 from gala_mpi.learning.policies.normalisation import RunningStatistics

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from gala_mpi.gossip.membership.lifeline import Slot, sealed
+from gala_mpi.gossip.membership_rows import Slot, sealed
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks" / "speed"))
 from roster import TIMEOUT_S, Cluster, MembershipTable, module, standbys_among

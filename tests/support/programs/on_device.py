@@ -52,7 +52,7 @@ if __name__ == "__main__":
     gpu_checks.gpus_present = lambda _: 1
     gpu_checks.torch_devices = lambda: 1
     gpu_checks.assigned_gpu = lambda _: own_device()
-    gpu_checks.kernel_fault = lambda _: None
+    gpu_checks.gpu_kernel_error = lambda _: None
     del sys.argv[0]
     if sys.argv[0] == "-m":
         del sys.argv[0]

@@ -20,7 +20,7 @@ from mpi4py import MPI
 from gala_mpi import Callback
 from gala_mpi.cli import main as cli
 from gala_mpi.cli import train as command
-from gala_mpi.learning.algorithms.a2c.learner import A2C
+from gala_mpi.learning.a2c import A2C
 
 pause_s, args = float(sys.argv[1]), sys.argv[2:]
 update = A2C.learn

@@ -34,15 +34,15 @@ from hypothesis.stateful import (
 )
 from mpi4py import MPI
 
-from gala_mpi.gossip.membership import neighbours
-from gala_mpi.gossip.membership.news import ROW_WORDS
-from gala_mpi.gossip.membership.shared_rows import HEARTBEAT
-from gala_mpi.gossip.membership.survivors import Survivors
+from gala_mpi.gossip import background
+from gala_mpi.gossip import delivery as progress_threads
+from gala_mpi.gossip import traffic as neighbours
+from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox, lay_out
+from gala_mpi.gossip.delivery import Peer, ProgressThread
+from gala_mpi.gossip.membership_rows import HEARTBEAT
+from gala_mpi.gossip.membership_rules import ROW_WORDS
+from gala_mpi.gossip.survivors import Survivors
 from gala_mpi.gossip.topology import make_topology
-from gala_mpi.gossip.transport import background
-from gala_mpi.gossip.transport import progress_thread as progress_threads
-from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox, lay_out
-from gala_mpi.gossip.transport.progress_thread import Peer, ProgressThread
 from gala_mpi.mpi.window import WORD_BYTES, MpiError
 
 CAPACITY = 8192

@@ -22,11 +22,11 @@ from collections.abc import Callable
 import numpy as np
 from mpi4py import MPI
 
-from gala_mpi.gossip.membership import table as module
-from gala_mpi.gossip.membership.news import ROW_BYTES, standbys_among
-from gala_mpi.gossip.membership.shared_rows import HEARTBEAT, Rows, SharedRows
-from gala_mpi.gossip.membership.table import MembershipTable, membership_bytes
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
+from gala_mpi.gossip import membership as module
+from gala_mpi.gossip.delivery import ProgressThread
+from gala_mpi.gossip.membership import MembershipTable, membership_bytes
+from gala_mpi.gossip.membership_rows import HEARTBEAT, Rows, SharedRows
+from gala_mpi.gossip.membership_rules import ROW_BYTES, standbys_among
 from gala_mpi.mpi.waiting import wait_until
 
 PER_NODE = 5

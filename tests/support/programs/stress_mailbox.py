@@ -44,10 +44,11 @@ from broken_mailboxes import (
 from mpi4py import MPI
 
 from gala_mpi import _native
-from gala_mpi.gossip.transport import background
-from gala_mpi.gossip.transport import progress_thread as progress_threads
-from gala_mpi.gossip.transport.background import BackgroundInbox, BackgroundOutbox
-from gala_mpi.gossip.transport.mailbox import (
+from gala_mpi.gossip import background
+from gala_mpi.gossip import delivery as progress_threads
+from gala_mpi.gossip.background import BackgroundInbox, BackgroundOutbox
+from gala_mpi.gossip.delivery import ProgressThread
+from gala_mpi.gossip.mailbox import (
     CACHE_LINE_BYTES,
     HEADER,
     About,
@@ -59,7 +60,6 @@ from gala_mpi.gossip.transport.mailbox import (
     SharedOutbox,
     lay_out,
 )
-from gala_mpi.gossip.transport.progress_thread import ProgressThread
 from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.mpi.window import Window
 

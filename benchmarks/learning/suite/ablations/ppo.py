@@ -2,8 +2,8 @@
 
 from suite.ablation import Ablation
 
-PPO = "gala_mpi.learning.algorithms.ppo.heuristics:HEURISTICS"
-CENTRING = "gala_mpi.learning.policies.reward_centring:HEURISTICS"
+PPO = "gala_mpi.learning.ppo:HEURISTICS"
+CENTRING = "gala_mpi.learning.policies.normalisation:HEURISTICS"
 # As on 32 ranks, each of eight has one simulator and minibatches of eight steps.
 SMALL_SHARES = {"total_simulators": 8, "batch_steps": 512}
 NO_RELAY = SMALL_SHARES | {"relay_gradients": False}
@@ -158,7 +158,7 @@ ABLATIONS = [
         "skipping slow mixes",
         "Mixes of over 1 ms take at most a quarter of the time. Measured with 2 ms added to each.",
         "slowlink",
-        constants={"gala_mpi.train.control.pacing:CHEAP_S": 1e9},
+        constants={"gala_mpi.train.mix_pacing:CHEAP_S": 1e9},
         given={"batch_steps": 128, "relay_gradients": False},
         ranks=2,
         timed=True,

@@ -4,9 +4,9 @@ from functools import partial
 
 from suite.ablation import Ablation
 
-SAC = "gala_mpi.learning.algorithms.sac.heuristics:HEURISTICS"
-REPLAY = "gala_mpi.learning.algorithms.off_policy.heuristics:HEURISTICS"
-CENTRING = "gala_mpi.learning.policies.reward_centring:HEURISTICS"
+SAC = "gala_mpi.learning.sac:HEURISTICS"
+REPLAY = "gala_mpi.learning.replay:HEURISTICS"
+CENTRING = "gala_mpi.learning.policies.normalisation:HEURISTICS"
 # So the clock plays no part.
 FIXED_RATIO = {"replay_ratio": 2}
 

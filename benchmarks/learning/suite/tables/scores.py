@@ -8,7 +8,7 @@ from itertools import chain
 from statistics import median
 from typing import NamedTuple
 
-from gala_mpi.units import count_of
+from gala_mpi.units import format_count
 from suite.peers import DROQ, STABLE_BASELINES
 from suite.results import Run
 from suite.tables.common import aggregate, list_returns, list_scores, markdown, matching, published, raw_file
@@ -134,7 +134,7 @@ def model_based_ranks_table() -> str:
     for name in ("heater", "ks", "pendulum"):
         sides = (Side("suite-model-based-ranks", MODEL_BASED.label, ranks) for ranks in sizes)
         rows.append([name, f"{TASKS[name].steps // 50:,}", *(side.seeds(name) for side in sides)])
-    return markdown(["Task", "Steps", *(count_of(ranks, "rank") for ranks in sizes)], rows)
+    return markdown(["Task", "Steps", *(format_count(ranks, "rank") for ranks in sizes)], rows)
 
 
 def _ppo_scores(task: str) -> list[float]:

@@ -1,1 +1,0 @@
-"""Warnings about environments that would train, but badly. What ends a run is in `envs.finite`."""

@@ -1,0 +1,275 @@
+"""gala-mpi eval runs/pong: how well a run's policies and baselines do in whole episodes, and what that looks like.
+
+Rank 0 reads the run for all ranks, which then share the episodes of the plain case. Rank 0 shows the first of them, and
+reports. Further conditions and disturbances follow on all ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn, TypeVar
+
+from gala_mpi import output
+from gala_mpi.envs.simulators import Camera
+from gala_mpi.errors import EXIT_OK, EXIT_UNWRITTEN, ConfigError, UsageError, at_home, check_writable
+from gala_mpi.evaluation.cases import Assignment, SensorSpreads, Tables, pooled_deviations
+from gala_mpi.evaluation.eval_report import as_csv, as_json, as_text, draw_plot, tests_as_text, trace_as_csv
+from gala_mpi.evaluation.evaluator import Case, CaseResult, Deadlines, Observer
+from gala_mpi.evaluation.job import Job, ProtocolOptions, prepare
+from gala_mpi.evaluation.results import Evaluation, conclude, store_stress_test, store_warnings
+from gala_mpi.evaluation.video import EpisodeViewer, find_display
+from gala_mpi.files import first_line, write_file
+from gala_mpi.mpi.collective import on_all_ranks
+from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.runs.datasets.replay import check_unused
+from gala_mpi.runs.evaluations import ConditionTest
+from gala_mpi.warning_log import Entry, WarningLog
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+HELP = "Measure the return of a run's policy, or of baselines, over whole episodes: gala-mpi eval runs/pong"
+SUFFIXES = {"video": (".mp4", ".gif"), "plot": (".png", ".svg", ".pdf")}
+FILES = ("csv", "video", "plot", "trace")
+PROGRESS_EVERY_S = 10.0
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class EvalOptions(ProtocolOptions):
+    """The policies to evaluate, the protocol, and the outputs."""
+
+    csv: Path | None = None
+    """Write a row for each episode to this file."""
+    json: bool = False
+    """Print JSON instead of the table."""
+    plot: Path | None = None
+    """Plot the observations, actions and rewards of the first episode against time, beside those of each baseline:
+    .png, .svg or .pdf."""
+    trace: Path | None = None
+    """Write the same as CSV, with a row for each step."""
+    video: Path | None = None
+    """Record a video of the first episode: .mp4 or .gif."""
+    watch: bool = False
+    """Show the first episode in a window."""
+    stress: bool = False
+    """Then run all again under sensor noise, late actions, weaker and stronger actuators, and longer episodes. That
+    takes ten times as many steps. The run's report shows the result."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in FILES:
+            if (path := getattr(self, name)) is not None:
+                object.__setattr__(self, name, at_home(name, path))
+        for name, suffixes in SUFFIXES.items():
+            if (path := getattr(self, name)) is not None and path.suffix.lower() not in suffixes:
+                raise ConfigError(name, str(path), f"a file whose name ends with {' or '.join(suffixes)}")
+        if self.csv and self.trace and self.csv.absolute() == self.trace.absolute():
+            raise ConfigError("trace", str(self.trace), "another file than that of --csv")
+
+
+def run(options: EvalOptions, comm: Intracomm) -> int:
+    """Evaluate, report on rank 0, and return the exit code. Collective."""
+    with WarningLog() as warning_log, contextlib.ExitStack() as cleanup:
+        options, job = comm.bcast(on_all_ranks(comm, lambda: _prepare(options) if comm.rank == 0 else None))
+        rank = on_all_ranks(comm, lambda: _EvaluatingRank(options, job, comm, warning_log, cleanup))
+        return EXIT_OK if rank.evaluate() else EXIT_UNWRITTEN
+
+
+def _prepare(options: EvalOptions) -> tuple[EvalOptions, Job]:
+    """Check the outputs, and read the run. Raises UsageError."""
+    for name in FILES:
+        if (path := getattr(options, name)) is not None:
+            check_writable(name, path)
+            # An environment may change the working folder.
+            options = replace(options, **{name: path.absolute()})
+    if options.plot and importlib.util.find_spec("matplotlib") is None:
+        raise ConfigError.because("plot", "it requires matplotlib: pip install 'gala-mpi[analysis]', or use --trace")
+    check_unused(options.record_transitions)
+    return options, prepare(options)
+
+
+class _Progress(Deadlines):
+    """Sets the simulators' deadlines. On rank 0 it also prints now and then how far the episodes are."""
+
+    def __init__(self, comm: Intracomm, timeout_s: float) -> None:
+        super().__init__(Watchdog(f"[{comm.rank}/{comm.size}]"), timeout_s, "the run's --simulator-timeout-s")
+        self._is_logging_rank = comm.rank == 0
+        self._next_s = time.monotonic() + PROGRESS_EVERY_S
+        self._episodes = 0
+        self._ended = 0
+
+    def begin_case(self, case: Case, episodes: int) -> None:
+        super().begin_case(case, episodes)
+        self._episodes = episodes
+        self._ended = 0
+
+    def end_round(self, episodes: int) -> None:
+        self._ended += episodes
+
+    def around_call(self, steps: int) -> contextlib.AbstractContextManager[object]:
+        if self._is_logging_rank and time.monotonic() > self._next_s:
+            self._next_s = time.monotonic() + PROGRESS_EVERY_S
+            done = f"this process has run {self._ended:,} of its {self._episodes:,} episodes, any baselines' included"
+            current = f"; {steps:,} steps into the next" if self._ended < self._episodes else ""
+            output.print_to_stderr(f"{self._prefix}{done}{current}")
+        return super().around_call(steps)
+
+
+class _EvaluatingRank:
+    """One rank of the command. `cleanup` closes its simulators. Raises UsageError if they cannot be made or shown."""
+
+    def __init__(
+        self, options: EvalOptions, job: Job, comm: Intracomm, warning_log: WarningLog, cleanup: contextlib.ExitStack
+    ) -> None:
+        # Only now: torch takes seconds to import, and a bad option should be reported at once.
+        from gala_mpi.evaluation.runner import JobRunner
+
+        self._options = options
+        self._job = job
+        self._comm = comm
+        self._warning_log = warning_log
+        self._has_further_cases = options.stress or len(job.conditions) > 1
+        self._spreads = SensorSpreads()
+        self._viewer: EpisodeViewer | None = None
+        environment = job.config.environment
+        progress = _Progress(comm, environment.simulator_timeout_s)
+        renders = comm.rank == 0 and bool(options.video or options.watch)
+        if renders:
+            find_display(needed=options.watch)
+        self._runner = runner = JobRunner(
+            job, progress, rank=comm.rank, ranks=comm.size, rendered=renders, has_further_cases=self._has_further_cases
+        )
+        cleanup.callback(runner.close)
+        # Reports name the limit of steps that holds, whether or not it was given.
+        self._reported_job = replace(job, options=replace(options, max_episode_steps=runner.plain.max_steps))
+        if renders:
+            with progress.around_start():
+                view = Camera(runner.evaluator.simulators.current)
+            self._viewer = EpisodeViewer(view, environment.env, video=options.video, watch=options.watch)
+
+    def evaluate(self) -> bool:
+        """Run all cases, and report on rank 0. Return False there if a file could not be written. Collective."""
+        comm = self._comm
+        began_s = time.monotonic()
+        parts = self._run_and_gather(self._run_plain)
+        plain_s = time.monotonic() - began_s
+        is_recorded = all(comm.allgather(self._runner.is_recorded))
+        # Further cases take long, so what has been measured comes out before them.
+        results, is_written = on_all_ranks(comm, lambda: self._report(parts) if parts else ([], True))
+        if self._has_further_cases:
+            self._run_further_cases(results, sum(bool(part.episodes) for part in parts), plain_s)
+        return not results or (is_written and is_recorded)
+
+    def _run_and_gather(self, work: Callable[[], T]) -> list[T]:
+        """Do this rank's work, and gather the results and warnings of all on rank 0. Others get none. Collective.
+
+        A UsageError is raised on all ranks. Any other error ends the job at once: the others may work for hours.
+        """
+        try:
+            result = work()
+        except UsageError as error:
+            on_all_ranks(self._comm, partial(_raise, error))
+        on_all_ranks(self._comm, lambda: None)
+        by_rank = self._comm.gather((result, self._warning_log.texts)) or []
+        for _, texts in by_rank[1:]:
+            for text in texts:
+                self._warning_log.add(Entry(text))
+        return [own for own, _ in by_rank]
+
+    def _run_plain(self) -> CaseResult:
+        options = self._options
+        observers: list[Observer] = [self._spreads.observe] if options.stress else []
+        with contextlib.ExitStack() as cleanup:
+            if not self._has_further_cases:
+                # Other ranks may take hours longer, or end the job.
+                cleanup.callback(self._runner.close)
+            if self._viewer:
+                observers.append(self._viewer.observe)
+                cleanup.callback(self._viewer.close, whole=False)
+            return self._runner.run_plain(observers, keeps_trajectory=bool(options.plot or options.trace))
+
+    def _report(self, parts: Sequence[CaseResult]) -> tuple[list[Evaluation], bool]:
+        """Print and store the results of the plain case. Return them, and whether all files were written."""
+        options = self._options
+        results = conclude(self._job, parts)
+        viewed = self._viewer.episode if self._viewer else None
+        if not options.json:
+            output.say(as_text(self._reported_job, results, viewed, options.video))
+        elif not self._has_further_cases:
+            output.say(as_json(self._reported_job, results))
+        is_written = _write_files(options, results) and (viewed is not None or options.video is None)
+        store_warnings(self._job, self._warning_log.texts)
+        return results, is_written
+
+    def _run_further_cases(self, results: Sequence[Evaluation], busy_ranks: int, plain_s: float) -> None:
+        """Run the further conditions and the disturbances, close the simulators, and report. Collective.
+
+        Args:
+            results: The results of the plain case, which only rank 0 has.
+            busy_ranks: On rank 0, how many ranks had a part in that case.
+            plain_s: How long it took.
+        """
+        comm = self._comm
+        runner = self._runner
+        spreads = comm.gather(self._spreads)
+        tables = on_all_ranks(comm, lambda: self._plan_tables(results, spreads) if spreads else None)
+        assignment = comm.bcast(Assignment(tables.cases, busy_ranks, comm.size // busy_ranks) if tables else None)
+        if tables:
+            output.print_to_stderr(assignment.forecast(results, plain_s))
+
+        def run_own_cases() -> dict[str, CaseResult]:
+            group, place = divmod(comm.rank, assignment.group_size)
+            cases = assignment.cases_for(group)
+            with contextlib.closing(runner):
+                return runner.evaluator.evaluate(runner.controllers, cases, rank=place, ranks=assignment.group_size)
+
+        by_rank = self._run_and_gather(run_own_cases)
+        if not tables:
+            return
+        tests = tables.fill(by_rank)
+        for test in tests:
+            # A choice of conditions may leave out the worst, so it does not replace the test of all.
+            if not (isinstance(test, ConditionTest) and self._options.condition):
+                store_stress_test(self._job, results, test)
+        store_warnings(self._job, self._warning_log.texts)
+        output.say(as_json(self._reported_job, results, tests) if self._options.json else tests_as_text(tests))
+
+    def _plan_tables(self, results: Sequence[Evaluation], spreads: Sequence[SensorSpreads]) -> Tables:
+        tables = Tables(self._job, self._runner.plain, results)
+        if self._options.stress:
+            tables.add_stress_test(self._runner.evaluator.simulators.current, pooled_deviations(spreads))
+        return tables
+
+
+def _raise(error: UsageError) -> NoReturn:
+    raise error
+
+
+def _write_files(options: EvalOptions, results: Sequence[Evaluation]) -> bool:
+    """Write the files that were asked for, and return whether all could be."""
+    contents = {}
+    if options.csv:
+        contents[options.csv] = as_csv(results).encode()
+    if options.trace:
+        contents[options.trace] = trace_as_csv(results)
+    if options.plot:
+        contents[options.plot] = draw_plot(results, options.plot.suffix)
+    if (first := results[0].episodes[0].trajectory) and first.left_out:
+        log.warning("--plot and --trace show only the first %d numbers of an observation", len(first.observations))
+    is_written = True
+    for path, content in contents.items():
+        try:
+            write_file(path, content)
+        except OSError as error:
+            log.warning("%s cannot be written (%s)", path, first_line(error))
+            is_written = False
+    return is_written

@@ -1,1 +1,0 @@
-"""Which ranks take part: who is heard, who is lost, and who is whose neighbour."""

@@ -1,0 +1,150 @@
+"""Running statistics that go with the parameters: merged by the same weights, as populations.
+
+They are an array (3, n), float64: the count, the mean and M2, the sum of squared distances to the mean, of n values. A
+message carries them behind the parameters. Where parameters become the sum of w_k x_k, the statistics become those of
+all ranks' rows together, in which each row of rank k counts as w_k rows. So
+
+- they are those of the data that the parameters come from, by the same shares, and ranks that hold the same keep it;
+- the count is the weighted mean of the counts. It stays that of one rank's data, however often ranks mix, and new rows
+  count as much as on a rank alone. Plain merging would add again and again what was merged before;
+- for ranks in step, and weights that keep the mean of the parameters, each row that some rank has seen counts once, for
+  ever, in all ranks' statistics together. Where messages are late all rows count for less alike: the count grows more
+  slowly, by 1 / (1 + w d) if messages of weight w are d updates old, and means and deviations stay those of all rows.
+
+A value whose statistics are not finite on some rank is left out there, and the others' shares grow for it.
+
+Averaging variances would ignore the spread between means. Raw sums of squares cannot resolve a deviation of 1 near 1e8,
+even in float64.
+
+What gossip averages: one flat vector of float32 values, wherever it lives. Knows nothing of torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from gala_mpi import _native
+
+if TYPE_CHECKING:
+    # It starts MPI, and who reads a run needs none.
+    from gala_mpi.mpi.window import Bytes
+
+
+class Flat(Protocol):
+    """A vector (n,) of which an exchange reads and writes a copy in host memory, or the vector itself."""
+
+    size: int
+
+    @property
+    def layout(self) -> Any:
+        """What must be the same on all ranks, beside the size; its `repr` says it."""
+
+    @property
+    def given_once(self) -> Sequence[Any]:
+        """Tensors that ranks take from rank 0 at the start, to the last bit, beside what is averaged."""
+
+    def host(self) -> npt.NDArray[np.float32]:
+        """Return the values in host memory: themselves, or a fresh copy."""
+
+    def store_host(self, *, alike: bool = False) -> None:
+        """Take over what was written into the array that `host` gave.
+
+        alike: to the last digit, so that ranks that have written the same hold the same, of whatever type it is.
+        """
+
+
+class FlatArray:
+    """A NumPy array of any shape, as it is: float32, contiguous, writable, not empty. Raises ValueError for another."""
+
+    def __init__(self, values: npt.NDArray[Any]) -> None:
+        if values.dtype != np.float32 or not values.flags.c_contiguous or not values.flags.writeable or not values.size:
+            raise ValueError(
+                f"the array is {values.dtype} {values.shape}; expected float32, not empty, contiguous and writable"
+            )
+        self._values: npt.NDArray[np.float32] = values.reshape(-1)
+        self.size = int(values.size)
+        self.layout = ("array", values.shape)
+        self.given_once = ()
+
+    def host(self) -> npt.NDArray[np.float32]:
+        """Return the array, (n,)."""
+        return self._values
+
+    def store_host(self, *, alike: bool = False) -> None:
+        """Do nothing, as `host` gives the array itself."""
+
+
+Moments = npt.NDArray[np.float64]
+NONE: Moments = np.zeros((3, 0))
+"""For who has no statistics."""
+
+
+def check_moments(moments: npt.NDArray[Any]) -> None:
+    """Raise ValueError for an array that cannot go along."""
+    if (
+        not isinstance(moments, np.ndarray)
+        or moments.dtype != np.float64
+        or moments.ndim != 2
+        or len(moments) != 3
+        or not moments.flags.c_contiguous
+        or not moments.flags.writeable
+    ):
+        given = f"{moments.dtype} {moments.shape}" if isinstance(moments, np.ndarray) else type(moments).__name__
+        raise ValueError(f"moments: got {given}; expected float64 (3, n), contiguous and writable")
+
+
+def merge(
+    populations: Moments, weights: npt.NDArray[np.float64], total: Callable[[Moments], Moments] = lambda sums: sums
+) -> Moments:
+    """Return the moments (3, n) of weighted populations (K, 3, n), by their weights (K,), of which some are above 0.
+
+    total: adds up an array over all that take part, if these are not all: other ranks, say.
+    """
+    finite = np.isfinite(populations).all(1)
+    shares = weights[:, None] * finite
+    counts, means, squares = np.where(finite, populations.swapaxes(0, 1), 0.0)
+    counts = shares * counts
+    share, count, first = total(np.array([shares.sum(0), counts.sum(0), (counts * means).sum(0)]))
+    mean = first / np.where(count > 0, count, 1.0)
+    (second,) = total(np.array([(shares * squares + counts * (means - mean) ** 2).sum(0)]))
+    share = np.where(share > 0, share, 1.0)
+    return np.array([count / share, mean, second / share])
+
+
+class Appendix:
+    """Statistics in messages: float64 from the byte `begin` on, where the parameters end, to `end`.
+
+    They are read from `moments`, and written there, which may change in between. Where there are none, messages are
+    parameters alone, and nothing is done. Payloads are bytes, and may begin at any address.
+    """
+
+    def __init__(self, moments: Moments, begin: int) -> None:
+        self._moments = moments
+        self._begin = begin
+        self.end = begin + moments.nbytes
+        self._bytes = moments.reshape(-1).view(np.uint8)
+
+    def without(self, payloads: list[Bytes]) -> list[Bytes]:
+        """Return the parameters in payloads."""
+        return [payload[: self._begin] for payload in payloads] if self._moments.size else payloads
+
+    def write(self, payloads: list[Bytes]) -> None:
+        """Add the statistics, as they are now."""
+        if self._moments.size:
+            for payload in payloads:
+                payload[self._begin :] = self._bytes
+
+    def merge(self, payloads: Sequence[Bytes], weights: Sequence[float], accepted: Sequence[bool]) -> None:
+        """Merge the statistics of accepted messages, as parameters were mixed: what is left of 1 is this rank's own."""
+        if self._moments.size and any(accepted):
+            _native.merge_moments(self._moments, compress(payloads, accepted), compress(weights, accepted))
+
+    def take_over(self, payload: Bytes) -> None:
+        """Put a message's statistics, if they are finite, in the place of this rank's own."""
+        if np.isfinite(moments := np.ndarray(self._moments.shape, np.float64, payload[self._begin :])).all():
+            self._moments[:] = moments

@@ -1,1 +1,0 @@
-"""Mailboxes in one-sided windows, and the thread that delivers between nodes."""

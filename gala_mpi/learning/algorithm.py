@@ -1,0 +1,317 @@
+"""The interface between the training loop and an algorithm.
+
+An algorithm is one subclass of `Algorithm`, and one declaration in `gala_mpi.settings.algorithms`, which names that
+class. Its class methods make the networks: the actor, which is exported, and auxiliary networks such as critics, which
+are only trained and exchanged. An instance trains them on one rank.
+
+It reaches other ranks only through `Peers`, and its own run only through `Loop`. It must step the simulators within
+`Loop.collecting`, call `Loop.poll` during long work, and call `Peers.average_gradient` before each optimiser step.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.simulators import Episode, Simulators
+from gala_mpi.envs.spaces import Actions, Array, Observations
+from gala_mpi.errors import ConfigError
+from gala_mpi.learning.optimisers import Optimiser
+from gala_mpi.learning.policies.networks import Model, Policy, make_policy
+from gala_mpi.learning.rollout.engines import Scalar
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.signals import Signal
+from gala_mpi.timing import Stopwatch
+
+
+class Peers:
+    """The other ranks, as an algorithm sees them. This base class answers for a rank that is alone."""
+
+    def average_gradient(self, enough: bool = False) -> bool:
+        """Share the flat gradient, and return whether the update ends here. Collective under all-reduce.
+
+        Call this between each backward pass and its optimiser step: at least once an update, and equally often on all
+        ranks. The update ends if this rank, or one that is in step with it, has had `enough`.
+        """
+        return enough
+
+    def mix(self) -> bool:
+        """Gossip within an update, and return whether the parameters were replaced, which calls for `forget`."""
+        return False
+
+    def trade(self, own: Array) -> Array:
+        """Send new transitions (n,) to the other ranks, and return theirs, each once. This never waits."""
+        return own[:0]
+
+    def missed(self) -> int:
+        """Count the transitions of other ranks that were overwritten before this rank read them."""
+        return 0
+
+    def share(self) -> float:
+        """Return the share of all ranks that still takes part."""
+        return 1.0
+
+
+class Loop:
+    """This rank's training loop, as an algorithm sees it. This base class answers outside any run."""
+
+    def collecting(self) -> AbstractContextManager[None]:
+        """Return the context in which simulators step. It bounds their time, and saves a checkpoint if they fail."""
+        return nullcontext()
+
+    def poll(self) -> None:
+        """Let the run send heartbeats between the steps of long work. While `collecting`, it may save a checkpoint."""
+
+    def count(self, steps: int, episodes: list[Episode]) -> None:
+        """Report agent steps and finished episodes during a long update. Its `Update` must have them too."""
+
+    def may_interrupt(self) -> None:
+        """Raise if the run is to end now. Call this only where `Algorithm.state` would keep the update so far."""
+
+    def should_stop(self) -> bool:
+        """Return whether this rank is to end, so that optional work is left out."""
+        return False
+
+    def progress(self) -> float:
+        """Return the share of the budget that is spent."""
+        return 0.0
+
+
+@dataclass(frozen=True)
+class Context:
+    """All that an algorithm gets from its run."""
+
+    config: TrainConfig
+    ranks: int
+    model: Model
+    simulators: Simulators
+    """Normalised as the settings say, and not yet reset."""
+    statistics: Array
+    """The algorithm's own columns (3, `count_statistics`) of the statistics that are exchanged with the parameters."""
+    rate: Callable[[], float]
+    """Gives the learning rate for the ranks that take part, before warm-up and decay."""
+    peers: Peers = field(default_factory=Peers)
+    loop: Loop = field(default_factory=Loop)
+    stopwatch: Stopwatch = field(default_factory=Stopwatch)
+    unattended: Simulators | None = None
+    """The raw simulators, whose steps leave the loop's lock alone, so that they can run in the background."""
+
+
+class Update(NamedTuple):
+    """The agent `steps` and finished `episodes` of an update. `metrics` without a column in `updates` are `scalars`."""
+
+    steps: int
+    episodes: list[Episode]
+    metrics: Mapping[str, Scalar]
+
+
+@dataclass(frozen=True)
+class Saved:
+    """What `Algorithm.state` gave before a resume. After an all-reduce the parameters may be another rank's."""
+
+    update: int
+    of_parameters: Mapping[str, Array]
+    """The state in the checkpoint that the parameters come from. Target networks are restored from here."""
+    of_rank: Mapping[str, Array]
+    """The state in this rank's checkpoint if that is its `own`, else in the one that a new rank starts from."""
+    own: bool
+    same_environment: bool
+    current: bool = True
+    """False if `of_rank` is of an earlier update than the parameters."""
+
+    @property
+    def continues_rollout(self) -> bool:
+        """Whether the steps of an unfinished update in `of_rank` belong to these parameters and simulators."""
+        return self.own and self.current and self.same_environment
+
+
+class Inherited(NamedTuple):
+    """The transitions (n,) of the run of --init-from, and the tensors of one of its checkpoints (none on a resume)."""
+
+    rows: Array
+    state: Mapping[str, Array]
+
+
+class Earlier(NamedTuple):
+    """Transitions from disk: the `prior` ones of each source of --replay-from, and this rank's part of the run's `own`.
+
+    The run's intact data stands for `steps` steps, of which `unlearned` came after its checkpoints. Ranks that
+    exchange get the same numbers.
+    """
+
+    prior: list[Array]
+    own: Array
+    steps: int
+    unlearned: int
+    inherited: Inherited | None = None
+
+
+class Prediction(NamedTuple):
+    """The values (T, K) of K `signals` after consecutive steps: the `real` ones, and those that a model `predicted`.
+
+    The model had been fitted to `fitted_steps` other steps, and its rollouts had `horizon` steps. In the fitted steps
+    the signals had standard `deviations` (K,).
+    """
+
+    signals: tuple[Signal, ...]
+    real: Array
+    predicted: Array
+    deviations: Array
+    fitted_steps: int
+    horizon: int
+
+
+class Algorithm(ABC):
+    """Collects experience on one rank, and learns from it.
+
+    The run calls `start`, `restore` if it resumes, and then `advance` for each update. Only `start` and `advance` must
+    be written, and a constructor that makes the `optimisers`.
+    """
+
+    optimisers: Mapping[str, Optimiser]
+    """Checkpoints hold their state under these names."""
+    engine = "autograd"
+    """The name of what computes the gradients, for the run's first lines."""
+    saves_partial_rollout = False
+    """Whether `state` holds the steps of an unfinished update, which a resume then finishes. `start` sets it."""
+    prediction: Prediction | None = None
+    """The latest test of its model of the plant, if it has one, for the report. Another thread reads this."""
+
+    @classmethod  # noqa: B027
+    def check_spaces(cls, config: TrainConfig, observations: Observations, actions: Actions) -> None:
+        """Raise ConfigError for spaces that the algorithm cannot serve."""
+
+    @classmethod
+    def make_actor(
+        cls, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator
+    ) -> Policy:
+        """Make the network that is evaluated and exported.
+
+        Args:
+            config: The run's settings.
+            observations: What the policy observes.
+            actions: What it chooses.
+            generator: The source of the first parameters, which is the same on all ranks.
+
+        Raises:
+            ConfigError: If the algorithm or the network cannot serve these spaces.
+        """
+        return make_policy(config.policy, observations, actions, generator)
+
+    @classmethod
+    def make_auxiliary(cls, config: TrainConfig, actor: Policy, generator: torch.Generator) -> torch.nn.Module | None:
+        """Make the networks that only training needs, such as critics. They are exchanged and saved with the actor."""
+        return None
+
+    @classmethod
+    def count_statistics(cls, config: TrainConfig, actor: Policy) -> int:
+        """Count the columns that the algorithm needs in `Context.statistics`. Raises ConfigError."""
+        if config.learner.centre_gradients:
+            raise ConfigError("centre_gradients", True, "A2C; else begin a run with --no-centre-gradients")
+        return 0
+
+    @classmethod
+    def room_for_transitions(cls, config: TrainConfig, row_type: np.dtype[np.void]) -> int:
+        """Count the transitions that `refill` can take from disk."""
+        return 0
+
+    @classmethod
+    def first_lines(cls, config: TrainConfig) -> list[str]:
+        """Return the algorithm's own lines for the start of a run's output, and of a dry run's."""
+        return []
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self.settings = context.config.learner
+        self.model = context.model
+
+    @abstractmethod
+    def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
+        """Reset the simulators.
+
+        Args:
+            seed: The seed of the first simulator.
+            generator: The source of this rank's random numbers. It may be a CPU's even if the model is on a GPU.
+            dtype: The number format that --precision has chosen.
+        """
+
+    @abstractmethod
+    def advance(self, progress: float, *, measure: bool) -> Update:
+        """Make one update, with the share `progress` of the budget spent. Only `measure` needs the costly metrics."""
+
+    def finish(self) -> Update | None:
+        """Wait for the simulators' steps that are under way after the last update, if any. Do not learn from them."""
+        return None
+
+    def forget(self) -> None:
+        """Drop all that came from the parameters so far: they were not finite, and a neighbour's have replaced them."""
+        for optimiser in self.optimisers.values():
+            optimiser.reset()
+
+    def state(self) -> dict[str, Array]:
+        """Return what checkpoints hold beside the parameters and the optimisers."""
+        return {}
+
+    def restore(self, saved: Saved) -> bool:
+        """Take over a checkpoint's `state`, and return whether the simulators continue their episodes."""
+        return False
+
+    @property
+    def resumed_steps(self) -> int:
+        """The agent steps of the next update that `restore` has taken from the checkpoint."""
+        return 0
+
+    def change_environment(self) -> None:  # noqa: B027
+        """Drop those of `Context.statistics` that may not hold in another environment, after --init-from."""
+
+    def refill(self, load: Callable[[], Earlier]) -> None:  # noqa: B027
+        """Call `load` before `start` if transitions on disk are of use. That is collective, and makes them count."""
+
+    def receive(self) -> None:  # noqa: B027
+        """Take in what other ranks have sent. The run calls this while an evaluation holds up a simulator's step."""
+
+    @property
+    def behind(self) -> bool:
+        """Whether the next update only learns from transitions on disk. It is made even if the budget is spent."""
+        return False
+
+    @property
+    def growing_bytes(self) -> int:
+        """The memory that the algorithm has filled by design, which is no leak. Another thread reads this."""
+        return 0
+
+    def interruption_lines(self) -> list[str]:
+        """Say what has become of the steps of an update that was interrupted."""
+        if self.saves_partial_rollout:
+            return ["unfinished rollouts are in the checkpoints; a resume on as many ranks continues them"]
+        return ["warning: unfinished rollouts are dropped; a resume says how many steps that is"]
+
+    def why_steps_are_lost(self, *, exited_cleanly: bool) -> str:
+        """Say why a resume counts fewer steps than the last start had taken, and what helps."""
+        if exited_cleanly:
+            return (
+                "an unfinished rollout continues only with the same environment, ranks and batch, "
+                "and if it is not too large"
+            )
+        return "they are newer than its checkpoints"
+
+    def review(self, update: int, metrics: Mapping[str, float]) -> None:  # noqa: B027
+        """Warn if the metrics, which come every --record-every updates, show that learning has stalled."""
+
+    def speed_of_bfloat16(self) -> float:
+        """Measure how many times as fast as float32 it is on this CPU, for --precision auto. 0 means unsupported."""
+        return 0.0
+
+
+def algorithm_class(name: str) -> type[Algorithm]:
+    """Import the class that implements a choice of --algorithm. Raises ConfigError for an unknown name."""
+    implementation: type[Algorithm] = pkgutil.resolve_name(spec_for(name).implementation)
+    return implementation

@@ -1,0 +1,491 @@
+"""What this PPO adds to the paper's. docs/results/heuristics.md gives the measured effect of each.
+
+`PPOHeuristics` holds the constants that no flag sets, and the functions below apply them. The others are:
+
+- settings, with their values in `config/presets/ppo.toml`;
+- settings that depend on the spaces or the budget, in `train/scaling.py`;
+- shared with A2C or SAC: the scaling of learning rates in `algorithms/schedule.py`, and `policies/reward_centring.py`;
+- the pace of mixes, in `train/mix_pacing.py`.
+
+`benchmarks/learning/suite/ablations/ppo.py` switches each of them off. This module does not import torch.
+
+Proximal policy optimisation (Schulman et al. 2017, arXiv:1707.06347), interleaved with gossip.
+
+An update takes `epochs` passes over a window of the last T steps, with an optimiser step for each minibatch. Each epoch
+begins by computing the window's advantages with the current critic.
+
+Under gossip ranks are not in step. One that learned in a burst would find its neighbours simulating, and overfit its
+own few rows. So the window slides: it moves on `epochs` times in a rollout, and its minibatches are spread over the
+simulator steps until the next move. The rank mixes after each optimiser step, and after each simulator step without
+one, because the closer the ranks stay, the more they learn as one large batch would.
+
+Without gossip the window is the rollout, and the epochs follow it, so an all-reduce waits for the simulators only once.
+
+--no-interleave gives classic PPO: the epochs always follow the rollout, and use the values that it has given. This
+saves a large network a forward pass in each epoch. Advantages are then standardised in each minibatch.
+
+PPO's loss (Schulman et al. 2017, arXiv:1707.06347), with a function for each term.
+
+These functions define the loss. For small dense networks on a CPU, `src/learning/dense.c` computes the same much
+faster, and they are not called. **To train with an edit to them, set GALA_MPI_AUTOGRAD=1.**
+`tests/learning/test_references.py` fails while the two differ.
+
+Tensors have one entry for each row of a minibatch. Each term is a mean over the rows: their `weights` are 0 where a
+row is not valid, and sum to about 1.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import numpy as np
+import torch
+
+from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.algorithm import Context, Saved
+from gala_mpi.learning.on_policy import Losses, OnPolicy, explained_variance, lambda_returns
+from gala_mpi.learning.rollout.engines import Minibatch, Terms
+from gala_mpi.learning.rollout.steps import (
+    Rollout,
+    Transitions,
+    pack_tensors,
+    read_counters,
+    unpack_tensors,
+)
+from gala_mpi.learning.schedule import scheduled
+
+if TYPE_CHECKING:
+    import torch
+
+    from gala_mpi.settings import TrainConfig
+
+
+# The names in checkpoints of the scale of advantages, of the window, and of the counters that belong to it.
+SCALE = "advantage_scale"
+WINDOW = "window"
+COUNTERS = "window.counters"
+# On a CPU rows are an array, which is much quicker to split and to hand to the kernels.
+Rows: TypeAlias = torch.Tensor | Array
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """A window with its values, returns and scaled advantages (S, N)."""
+
+    window: Transitions
+    values: torch.Tensor
+    returns: torch.Tensor
+    advantages: torch.Tensor
+    valid_share: float
+
+    @cached_property
+    def columns(self) -> list[torch.Tensor]:
+        """What the loss reads of each row, in the order of a `Minibatch`."""
+        window = self.window
+        return [window.observations[:-1], window.actions, window.log_probs, self.advantages, self.returns, window.valid]
+
+    @cached_property
+    def arrays(self) -> list[Array]:
+        """The columns as the kernels take them."""
+        return [column.numpy() for column in self.columns]
+
+    def standardise(self, rows: torch.Tensor) -> None:
+        """Overwrite the advantages of a minibatch with ones that have a mean of 0 and a deviation of 1 within it."""
+        advantages = self.returns.take(rows) - self.values.take(rows)
+        self.advantages.view(-1)[rows] = standardised(advantages, self.window.valid.take(rows))
+
+
+class PPO(OnPolicy):
+    """Learns within `collect` if it `mixes`, and else in `learn`."""
+
+    rereads = True
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.mixes = context.config.interleaves(context.ranks)
+        steps = self.settings.rollout_steps
+        epochs = self.settings.epochs
+        # The epochs that begin after each step of a rollout. There are several if epochs outnumber the steps.
+        self._epochs_after = np.bincount([math.ceil(steps * (epoch + 1) / epochs) for epoch in range(epochs)]).tolist()
+        self._scale = AdvantageScale(epochs)
+        self._epoch: Epoch | None = None
+        self._window: Transitions | None = None
+        # The step of this rollout with which the window ends, and the steps until its next move.
+        self._window_end = 0
+        self._steps_to_move = 0
+        self._pending_minibatches: deque[Rows] = deque()
+        # The minibatches that were still to come at a checkpoint are drawn anew.
+        self._minibatches_to_redraw = 0
+        self._discards_rollout = False
+
+    def collect(self, progress: float, *, measure: bool) -> Rollout:
+        self._follow_schedules(progress)
+        self._parameters_before = self.flat.data.clone() if measure else None
+        self._step_terms: list[Terms] = []
+        self._discards_rollout = False
+        if self._window is not None and self._minibatches_to_redraw:
+            self._begin_epoch(self._window)
+            self._pending_minibatches = deque(self._draw_minibatches()[: self._minibatches_to_redraw])
+            self._minibatches_to_redraw = 0
+        rollout = self.collector.collect(self._learn_between_steps if self.mixes else None)
+        self._window_end = 0
+        if self._discards_rollout:
+            self.collector.forget()
+        return rollout
+
+    def learn(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
+        """Finish the update. Terms are means over its optimiser steps, and `update_norm` includes its mixes."""
+        if not self.mixes:
+            self._learn_after_rollout()
+        if not self._step_terms:
+            return Losses()
+        count = len(self._step_terms)
+        metrics: Terms = {
+            name: sum((terms[name] for terms in self._step_terms), 0.0) / count for name in self._step_terms[0]
+        }
+        if self._parameters_before is not None and (epoch := self._epoch):
+            metrics["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._parameters_before)
+            metrics["explained_variance"] = explained_variance(epoch.values, epoch.returns, epoch.window.valid)
+        return Losses(**metrics)
+
+    def _follow_schedules(self, progress: float) -> None:
+        context = self.context
+        settings = self.settings
+        batch = context.ranks * context.simulators.count * settings.rollout_steps
+        self._gamma = discount(context.config, batch, progress)
+        self._learning_rate = self.learning_rate(progress)
+        self._coefficients = Coefficients(
+            clip_range=scheduled(settings.clip_range, settings.clip_range_final, progress),
+            value_weight=settings.value_weight,
+            entropy_weight=scheduled(settings.entropy_weight, settings.entropy_weight_final, progress),
+            kl_penalty=settings.kl_penalty,
+            action_penalty=settings.action_penalty,
+        )
+
+    def _learn_after_rollout(self) -> None:
+        """Take all epochs of an update. Ranks that average their gradients end them together."""
+        window = self.collector.transitions(0, self.settings.rollout_steps)
+        for epoch in range(self.settings.epochs):
+            if self.settings.interleave or epoch == 0:
+                self._begin_epoch(window)
+            for rows in self._draw_minibatches():
+                if self._descend(self._gradient(rows), last=self.context.loop.should_stop()):
+                    return
+
+    def _learn_between_steps(self, step: int) -> None:
+        """Move the window if that is due after this step of the rollout, and take this step's share of minibatches."""
+        if self._epochs_after[step] and not self._discards_rollout:
+            self._move_window(step)
+        due = round(len(self._pending_minibatches) / max(self._steps_to_move, 1))
+        self._steps_to_move -= 1
+        for _ in range(due):
+            if self._pending_minibatches and self._descend(self._gradient(self._pending_minibatches.popleft())):
+                self._pending_minibatches.clear()
+            self._mix()
+        if not due:
+            self._mix()
+
+    def _move_window(self, step: int) -> None:
+        new_steps = self.collector.transitions(self._window_end, step)
+        self._window = new_steps.after(self._window, self.settings.rollout_steps)
+        self._window_end = step
+        self._begin_epoch(self._window)
+        epochs = self._epochs_after[step]
+        self._pending_minibatches = deque(rows for _ in range(epochs) for rows in self._draw_minibatches())
+        ahead = self._epochs_after[step + 1 :] + self._epochs_after[1:]
+        self._steps_to_move = next(steps for steps, beginning in enumerate(ahead, 1) if beginning)
+
+    def _mix(self) -> None:
+        if self.context.peers.mix():
+            self.forget()
+
+    @torch.no_grad()
+    def _begin_epoch(self, window: Transitions) -> None:
+        """Compute the returns and advantages of a window."""
+        engine = self.collector.rereading
+        if self.settings.interleave:
+            values = engine.estimate_values(window.observations, window.states, window.begins)
+        else:
+            values = torch.cat((engine.taken()[1], engine.last_values[None]))
+        returns = lambda_returns(window, self._gamma, self.settings.gae_lambda, values)
+        advantages = (returns - values[:-1]) * window.valid
+        if self.settings.interleave:
+            advantages = self._scale.scaled(advantages, window.valid)
+        valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
+        self._epoch = Epoch(window, values[:-1], returns, advantages, valid_share)
+        self._lap("loss")
+
+    def _draw_minibatches(self) -> list[Rows]:
+        """Deal out the window's rows (n,) for one epoch, or sequences (L, n) for a core. A short window has fewer."""
+        assert self._epoch is not None
+        window = self._epoch.window
+        steps, count = window.rewards.shape
+        parts = min(math.ceil(self.settings.minibatches * steps / self.settings.rollout_steps), steps * count)
+        if not window.states.shape[-1]:
+            order = self.collector.shuffled(steps * count)
+            size, longer = divmod(steps * count, parts)
+            drawn = order.numpy() if order.is_cpu else order
+            ends = [part * size + min(part, longer) for part in range(parts + 1)]
+            return [drawn[begin:end] for begin, end in pairwise(ends)]
+        pieces = sequences_per_trajectory(steps, count, parts)
+        length = math.ceil(steps / pieces)
+        order = self.collector.shuffled(pieces * count)
+        firsts = (order // count * length).clamp(max=steps - length) * count + order % count
+        rows = firsts + count * torch.arange(length, device=order.device)[:, None]
+        return list(rows.tensor_split(min(parts, len(order)), 1))
+
+    def _gradient(self, rows: Rows) -> Terms:
+        """Write the flat gradient of a minibatch, and return the terms of its loss."""
+        epoch = self._epoch
+        assert epoch is not None
+        if not self.settings.interleave:
+            epoch.standardise(torch.as_tensor(rows))
+        weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
+        return self.collector.passes.gradient(
+            self.flat.grad,
+            lambda: self._loss(epoch, torch.as_tensor(rows), weight),
+            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._coefficients)),
+        )
+
+    def _loss(self, epoch: Epoch, rows: torch.Tensor, weight: float) -> tuple[torch.Tensor, Terms]:
+        window = epoch.window
+        actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
+        outputs, values = self.collector.rereading.evaluate(window.observations, window.states, window.begins, rows)
+        new_log_probs, entropies = self.model.actor.distribution.evaluate(outputs, actions)
+        samples = Samples(
+            log_ratios=new_log_probs - log_probs,
+            advantages=advantages,
+            value_errors=returns - values,
+            entropies=entropies,
+            weights=weight * valid,
+            mean_actions=outputs if actions.is_floating_point() else None,
+        )
+        return total_loss(samples, self._coefficients)
+
+    def _descend(self, terms: Terms, *, last: bool = False) -> bool:
+        """Step the optimiser on the gradient that gave `terms`, and return whether to leave out the remaining steps.
+
+        They are left out once the policy is --target-divergence away from the one that acted, or if this is to be the
+        `last`. This step is then left out too, unless it is the update's first.
+        """
+        self._lap("backward")
+        limit = self.settings.target_divergence
+        enough = last or (limit is not None and float(terms["policy_divergence"]) > limit)
+        ends = self.context.peers.average_gradient(enough)
+        if not ends or not self._step_terms:
+            # This is a copy, because on a GPU each step overwrites the norm of the one before.
+            terms["grad_norm"] = 1 * self.descent.step(self._learning_rate)["grad_norm"]
+            self._step_terms.append(terms)
+            self._lap("optimiser")
+        return ends
+
+    def forget(self) -> None:
+        """Also drop the window and the rest of this rollout, which a policy that was not finite may have filled."""
+        super().forget()
+        self._scale.sums[:] = 0
+        self._pending_minibatches.clear()
+        self._epoch = None
+        self._window = None
+        self._discards_rollout = True
+
+    def state(self) -> dict[str, Array]:
+        """Add the scale of advantages, and the window if the collector keeps rollouts."""
+        state = super().state() | {SCALE: self._scale.sums}
+        if self._window is None or not self.saves_partial_rollout:
+            return state
+        counters = [
+            len(self._window.rewards),
+            self._window_end,
+            self._steps_to_move,
+            self._minibatches_to_redraw or len(self._pending_minibatches),
+            *self.collector.kind(self.mixes),
+        ]
+        return state | {COUNTERS: np.array(counters, np.int64)} | pack_tensors(WINDOW, vars(self._window))
+
+    def restore(self, saved: Saved) -> bool:
+        continues = super().restore(saved)
+        sums = saved.of_rank.get(SCALE)
+        if sums is not None and sums.shape == (2,) and np.isfinite(sums).all() and (sums >= 0).all():
+            self._scale.sums[:] = sums
+        if saved.continues_rollout:
+            self._restore_window(saved.of_rank, reset=not continues)
+        return continues
+
+    def _restore_window(self, state: Mapping[str, Array], *, reset: bool) -> None:
+        """Take over a checkpoint's window if it is valid. `reset` says that its episodes do not continue."""
+        collector = self.collector
+        steps, window_end, steps_to_move, to_redraw, *kind = read_counters(state, COUNTERS, 6) or [0] * 4
+        fits = 0 < steps <= self.settings.rollout_steps and window_end <= collector.steps
+        if not fits or kind != collector.kind(self.mixes):
+            return
+        tensors = unpack_tensors(WINDOW, state, vars(collector.transitions(0, steps)), collector.choices)
+        if tensors is None:
+            return
+        self._window = Transitions(**tensors)
+        self._window_end = window_end
+        self._steps_to_move = steps_to_move
+        self._minibatches_to_redraw = to_redraw
+        if reset and window_end == collector.steps:
+            self._window.truncate(collector.rereading.estimate_values)
+
+
+class Coefficients(NamedTuple):
+    """The numbers in the loss, in the order of `struct loss` in `src/learning/dense.h`."""
+
+    clip_range: float
+    value_weight: float
+    entropy_weight: float
+    kl_penalty: float
+    action_penalty: float
+
+
+class Samples(NamedTuple):
+    """A minibatch as the current policy sees it."""
+
+    log_ratios: torch.Tensor
+    """The log-probabilities of the actions now, less those under the policy that acted."""
+    advantages: torch.Tensor
+    value_errors: torch.Tensor
+    entropies: torch.Tensor
+    weights: torch.Tensor
+    mean_actions: torch.Tensor | None = None
+    """The means (..., action dimensions) of continuous actions, if they are to be penalised."""
+
+
+def total_loss(samples: Samples, coefficients: Coefficients) -> tuple[torch.Tensor, Terms]:
+    """Return the loss to minimise, and the terms that are recorded as metrics."""
+    weights = samples.weights
+    ratios = samples.log_ratios.exp()
+    clipped_ratios = ratios.clamp(1 - coefficients.clip_range, 1 + coefficients.clip_range)
+    terms = {
+        "policy_loss": policy_loss(ratios, clipped_ratios, samples.advantages, weights),
+        "value_loss": value_loss(samples.value_errors, weights),
+        "entropy": entropy(samples.entropies, weights),
+        "policy_divergence": kl_divergence(ratios, samples.log_ratios, weights),
+        "clip_fraction": (weights * (ratios != clipped_ratios)).sum(),
+    }
+    total = terms["policy_loss"] + coefficients.value_weight * terms["value_loss"]
+    total = total - coefficients.entropy_weight * terms["entropy"]
+    if coefficients.kl_penalty:
+        total = total + coefficients.kl_penalty * terms["policy_divergence"]
+    if coefficients.action_penalty and samples.mean_actions is not None:
+        total = total + coefficients.action_penalty * action_size(samples.mean_actions, weights)
+    return total, {name: term.detach() for name, term in terms.items()}
+
+
+def policy_loss(
+    ratios: torch.Tensor, clipped_ratios: torch.Tensor, advantages: torch.Tensor, weights: torch.Tensor
+) -> torch.Tensor:
+    """Return the negative of the clipped surrogate objective, the paper's equation 7.
+
+    Args:
+        ratios: The probabilities of the actions now, over those under the policy that acted.
+        clipped_ratios: The ratios within the clip range.
+        advantages: The scaled advantages.
+        weights: The weight of each row.
+    """
+    return -(weights * torch.minimum(advantages * ratios, advantages * clipped_ratios)).sum()
+
+
+def value_loss(value_errors: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """Return the mean squared difference between returns and values."""
+    return (weights * value_errors.square()).sum()
+
+
+def entropy(entropies: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """Return the policy's mean entropy, in nat."""
+    return (weights * entropies).sum()
+
+
+def kl_divergence(ratios: torch.Tensor, log_ratios: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """Estimate the KL divergence from the policy that acted as the mean of r - 1 - log r, which is never negative."""
+    return (weights * (ratios - 1 - log_ratios)).sum()
+
+
+def action_size(mean_actions: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    """Return the Huber loss of the mean actions against 0, summed over the action dimensions."""
+    sizes = torch.nn.functional.huber_loss(mean_actions, torch.zeros_like(mean_actions), reduction="none")
+    return (weights * sizes.sum(-1)).sum()
+
+
+# Added to the divisor of advantages, which may be zero.
+LEAST_DEVIATION = 1e-8
+
+
+@dataclass(frozen=True)
+class PPOHeuristics:
+    """The constants of PPO that no flag sets, each with its reason and the value that switches it off."""
+
+    advantage_scale_rows: int = 512
+    """Interleaved PPO divides advantages by their root mean square over about this many rows, or over its window. It
+    does not centre them, because the mean of one rank's short trajectory is signal. Off: 0, which standardises a
+    window.
+    """
+    shortest_sequence: int = 16
+    """The fewest steps over which a recurrent core is unrolled, even if that leaves fewer minibatches. That saves time.
+    Off: 1.
+    """
+    first_horizon: float = 10.0
+    """The discount's warm-up begins at this horizon, in steps, so that quick effects are learned first. Off:
+    --gamma-warmup 0."""
+    longest_horizon: float = 1000.0
+    """The warm-up aims at no longer a horizon than this, as that of a discount of 1 is infinite."""
+
+
+HEURISTICS = PPOHeuristics()
+
+
+def discount(config: TrainConfig, batch: int, progress: float) -> float:
+    """Return the discount at this share of the budget, where one update of all ranks has `batch` steps.
+
+    In its warm-up the horizon, 1 / (1 - gamma), grows geometrically.
+    """
+    learner = config.learner
+    updates = round(progress * config.run.total_steps) / batch
+    # A trained critic has the values of the full horizon.
+    if updates >= learner.gamma_warmup or config.run.init_from:
+        return learner.gamma
+    growth = 1 / max(1 - learner.gamma, 1 / HEURISTICS.longest_horizon) / HEURISTICS.first_horizon
+    horizon = HEURISTICS.first_horizon * math.pow(growth, updates / learner.gamma_warmup)
+    return min(learner.gamma, 1 - 1 / horizon)
+
+
+def sequences_per_trajectory(steps: int, simulators: int, minibatches: int) -> int:
+    """Return into how many sequences each simulator's `steps` are cut, so that a recurrent core has `minibatches`."""
+    needed = math.ceil(minibatches / simulators)
+    return max(min(needed, steps // HEURISTICS.shortest_sequence), 1)
+
+
+def standardised(advantages: torch.Tensor, valid: torch.Tensor) -> torch.Tensor:
+    """Return the advantages with a mean of 0 and a standard deviation of 1 over the `valid` rows.
+
+    One row alone stays as it is: less its own mean it would teach the policy nothing.
+    """
+    weights = valid / valid.sum().clamp(min=1)
+    centred = advantages - (weights * advantages).sum()
+    scaled = centred / ((weights * centred.square()).sum().sqrt() + LEAST_DEVIATION)
+    return advantages.where(weights.amax() == 1, scaled)
+
+
+class AdvantageScale:
+    """The running root mean square of advantages, which a rank sees `epochs` times each."""
+
+    def __init__(self, epochs: int) -> None:
+        self._epochs = epochs
+        self.sums = np.zeros(2)
+        """The decayed sums of squared advantages and of their number. Checkpoints hold them."""
+
+    def scaled(self, advantages: torch.Tensor, valid: torch.Tensor) -> torch.Tensor:
+        """Take in the advantages (S, N) of a window, which are 0 where not `valid`, and return them scaled."""
+        rows = int(valid.sum())
+        if not HEURISTICS.advantage_scale_rows:
+            return standardised(advantages, valid)
+        self.sums *= 1 - min(rows / HEURISTICS.advantage_scale_rows, 1) / self._epochs
+        self.sums += float(advantages.double().square().sum()), rows
+        return advantages / (math.sqrt(self.sums[0] / max(self.sums[1], 1)) + LEAST_DEVIATION)

@@ -1,0 +1,442 @@
+"""The fused path of the built-in dense policy on a CPU: acting, or loss and backward pass, in one call of a C kernel.
+
+On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general path
+and the reference of the tests.
+
+The interface of the gradient engines: `recomputation` (autograd), the `tape` with its sparse body, and `fused`.
+
+An engine makes a policy's passes over a rollout of T steps of N simulators, and differentiates a loss of them. The
+observations of a step may come in several groups, one *turn* of n rows each.
+
+No clock chooses among them, so runs stay reproducible.
+
+Recomputation: the general way to a rollout's gradients, for any policy and at any parameters.
+
+Observations of a rollout are kept, and the policy sees them again for the loss, with a graph by autograd: once for A2C,
+in minibatches and several times for PPO. For A2C on chains of layers the `tape` gives the same without a second pass.
+
+A policy with a core goes through the rollout again step by step, from the state that each episode had when the rollout
+began. `_states[t]` is what it remembers before the observations of turn t: written by the pass before, and by `restart`
+where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph, does no harm.
+"""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from gala_mpi import _learning
+from gala_mpi.envs.spaces import Array
+from gala_mpi.errors import ConfigError
+from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.policies.networks import Policy
+
+Scalar = torch.Tensor | float
+Terms = dict[str, Scalar]
+# The clip range that selects the plain policy gradient.
+UNCLIPPED = -1.0
+AUTOGRAD_VARIABLE = "GALA_MPI_AUTOGRAD"
+
+
+def autograd_requested() -> bool:
+    """Return whether GALA_MPI_AUTOGRAD asks for the losses in Python in place of those in C. Raises ConfigError."""
+    value = os.environ.get(AUTOGRAD_VARIABLE, "")
+    if value not in ("", "0", "1"):
+        raise ConfigError(AUTOGRAD_VARIABLE, value, "1 for the losses in Python, or 0 for the faster ones in C")
+    return value == "1"
+
+
+class Minibatch(NamedTuple):
+    """An actor-critic loss as plain data.
+
+    `columns`: inputs, actions, log-probabilities, advantages, returns and validity of all rows. `rows`: those that
+    count. `weights`: that of a row, then PPO's `Coefficients`, of which A2C gives the first three.
+    """
+
+    columns: Sequence[Array]
+    rows: Array
+    weights: tuple[float, ...]
+
+
+@dataclass
+class Choices:
+    """A rollout's noise, actions and log-probabilities (turns, n, ...). It is `drifting` if parameters change
+    within.
+    """
+
+    noise: torch.Tensor
+    actions: torch.Tensor
+    log_probs: torch.Tensor
+    drifting: bool = False
+
+    @cached_property
+    def arrays(self) -> tuple[Array, Array, Array]:
+        """The three tensors as arrays over the same memory, on a CPU."""
+        return self.noise.numpy(), self.actions.numpy(), self.log_probs.numpy()
+
+
+class Engine(ABC):
+    """One pass over a whole rollout. `Recomputation` and its subclass also serve parts of it, any number of times."""
+
+    name: str
+    graphs = False
+    """Whether a GPU captures each turn as a CUDA graph: too many for long rollouts."""
+    _policy: Policy
+
+    @property
+    @abstractmethod
+    def memory(self) -> torch.Tensor:
+        """The recurrent states (N, state_size) with which the next rollout begins; may be written."""
+
+    @abstractmethod
+    def begin(self) -> None:
+        """Begin a rollout where the last one ended."""
+
+    @abstractmethod
+    def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
+
+    @torch.no_grad()
+    def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
+        """See the observations of a turn and, unless the rollout is over, choose its actions."""
+        outputs = self.forward(t, observations)[0]
+        distribution = self._policy.distribution
+        if t < len(choices.actions):
+            distribution.choose(outputs, choices.noise[t], choices.actions[t])
+            if choices.drifting:
+                # Later the distribution's own parameters will have changed.
+                choices.log_probs[t] = distribution.evaluate(outputs, choices.actions[t])[0]
+
+    def restart(self, t: int, ended: torch.Tensor) -> None:  # noqa: B027
+        """Clear the recurrent state, if any, where an episode begins with turn `t`: `ended` is (n,), bool."""
+
+    @abstractmethod
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Return the values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`."""
+
+    def finish(self, choices: Choices) -> tuple[Array, ...]:
+        """End the rollout, and return the first three columns of a `Minibatch` if this engine reads those."""
+        return ()
+
+    @abstractmethod
+    def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (T, N, width) and the values (T, N) as they were in the rollout."""
+
+    @torch.no_grad()
+    def log_probs(self, choices: Choices) -> torch.Tensor:
+        """Return the log-probabilities of the actions as they were in the rollout, T * N in any shape."""
+        if choices.drifting:
+            return choices.log_probs
+        outputs = self.taken()[0]
+        return self._policy.distribution.evaluate(outputs, choices.actions.view(*outputs.shape[:2], -1))[0]
+
+    @property
+    @abstractmethod
+    def last_values(self) -> torch.Tensor:
+        """Values (N,) of what follows the last step."""
+
+    def dead_units(self) -> torch.Tensor:
+        """Return the share of hidden units that ReLU has kept at 0 throughout, or NaN if that is not known."""
+        return torch.tensor(torch.nan)
+
+    @property
+    def layer_inputs(self) -> dict[torch.nn.Module, torch.Tensor]:
+        """What each layer was given in the first step, if that is kept."""
+        return {}
+
+    @abstractmethod
+    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (T, N, width) and the values (T, N) of the rollout, with a gradient."""
+
+    def gradient(
+        self, grad: torch.Tensor, loss: Callable[[], tuple[torch.Tensor, Terms]], minibatch: Callable[[], Minibatch]
+    ) -> Terms:
+        """Overwrite the flat `grad`, and return the loss's terms. An engine calls one of the loss's two forms."""
+        # An environment may have switched gradients off during the rollout.
+        with torch.enable_grad():
+            total, terms = loss()
+            grad.zero_()
+            total.backward()  # type: ignore[no-untyped-call]
+        return terms
+
+
+# Of a pass without gradients: bounds the memory of its activations.
+ROWS_AT_ONCE = 256
+
+
+class Recomputation(Engine):
+    """The general engine, for any policy and at any parameters: it keeps the observations, and passes them again.
+
+    A policy with a core goes through the rollout again step by step, from the state that each episode had when the
+    rollout began. `_states[t]` is what it remembers before the observations of turn t. The pass before writes it, and
+    `restart` where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph,
+    does no harm.
+
+    Args:
+        policy: The policy.
+        steps: The length T of a rollout, which has T + 1 batches of observations.
+        count: The number N of simulators.
+        shape: The shape of one observation.
+        dtype: The type of the observations.
+        precision: The number format of the network's body, float32 or bfloat16.
+        groups: The groups of simulators, whose observations come in turns.
+    """
+
+    name = "autograd"
+
+    def __init__(
+        self,
+        policy: Policy,
+        steps: int,
+        count: int,
+        shape: tuple[int, ...],
+        dtype: torch.dtype,
+        *,
+        precision: torch.dtype = torch.float32,
+        groups: int = 1,
+    ) -> None:
+        self._policy = policy
+        self._steps = steps
+        self._count = count
+        self._precision = precision
+        self._device = next(policy.parameters()).device
+        self._groups = groups
+        # A convolution whose weight has channels last would reorder its inputs in each pass, forward and backward.
+        first = next(iter(policy.body), None)
+        self._channels_last = isinstance(first, torch.nn.Conv2d) and not first.weight.is_contiguous()
+        turns = (steps + 1) * groups
+        rows = count // groups
+        # torch chooses no rows of these. The policy makes float32 of them in any case.
+        dtype = torch.float32 if dtype in (torch.uint16, torch.uint32, torch.uint64) else dtype
+        self._observations = torch.zeros(turns, rows, *shape, dtype=dtype, device=self._device)
+        self._states = torch.zeros(turns + groups, rows, policy.state_size, device=self._device)
+        self._begins = torch.zeros(turns, rows, 1, device=self._device)
+        self._outputs = torch.zeros(turns, rows, policy.distribution.width, device=self._device)
+        self._values = torch.zeros(turns, rows, device=self._device)
+
+    def _by_step(self, turns: torch.Tensor) -> torch.Tensor:
+        """View a tensor of turns with the rows of all groups side by side: (T, N, ...)."""
+        return turns.view(len(turns) // self._groups, self._count, *turns.shape[2:])
+
+    @property
+    def memory(self) -> torch.Tensor:
+        """What the policy remembers of each episode (N, state_size) when the next rollout begins; may be written."""
+        return self._by_step(self._states)[self._steps]
+
+    def begin(self) -> None:
+        """Continue where the last rollout ended."""
+        self._by_step(self._states)[0] = self.memory
+        begins = self._by_step(self._begins)
+        begins[0] = begins[self._steps]
+        begins[1:].zero_()
+
+    def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        observations = self._policy.without_masks(observations)
+        if self._channels_last:
+            inputs = self._policy.inputs.make(len(observations), torch.float32, self._device)
+            self._policy.inputs.write(observations.contiguous(), inputs)
+        else:
+            inputs = self._policy.inputs.of(observations)
+        with torch.autocast(self._device.type, self._precision, enabled=self._precision != torch.float32):
+            features: torch.Tensor = self._policy.body(inputs)
+        return features.to(torch.float32)
+
+    @torch.no_grad()
+    def forward(self, t: int, observations: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (n, width) and values (n,) of the observations of turn `t`, without a gradient."""
+        self._observations[t] = observations
+        states = self._states[t]
+        next_turn = t + self._groups
+        features, self._states[next_turn] = self._policy.remember(self._features(observations), states)
+        outputs, self._values[t] = self._policy.judge(features)
+        self._outputs[t] = self._policy.allowed(outputs, observations)
+        return self._outputs[t], self._values[t]
+
+    def restart(self, t: int, ended: torch.Tensor) -> None:
+        """Forget all before turn `t` where an episode begins with it: `ended` is (n,), bool."""
+        self._begins[t, :, 0] = ended
+        self._states[t].masked_fill_(ended[:, None], 0)
+
+    @torch.no_grad()
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Return the values of the final observations of the episodes that have `ended` (n,), bool, before turn `t`.
+
+        Call this before `restart`.
+        """
+        features, _ = self._policy.remember(self._features(observations), self._states[t, ended])
+        return self._policy.judge(features)[1]
+
+    def taken(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (T, N, width) and the values (T, N) as they were in the rollout."""
+        return self._by_step(self._outputs)[: self._steps], self._by_step(self._values)[: self._steps]
+
+    @property
+    def last_values(self) -> torch.Tensor:
+        """Values (N,) of what follows the last step."""
+        return self._by_step(self._values)[self._steps]
+
+    def replay(self) -> tuple[torch.Tensor, torch.Tensor]:
+        rows = torch.arange(self._steps * self._count, device=self._device).view(self._steps, self._count)
+        return self.evaluate(*self.seen, rows)
+
+    @cached_property
+    def seen(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Observations, the recurrent states before them, and where episodes begin: views of T + 1 steps or more."""
+        return self._by_step(self._observations), self._by_step(self._states), self._by_step(self._begins)
+
+    @property
+    def buffers(self) -> dict[str, torch.Tensor]:
+        """All that the passes of a rollout have left, by turns."""
+        names = "observations", "states", "begins", "outputs", "values"
+        return {name: getattr(self, f"_{name}") for name in names}
+
+    def evaluate(
+        self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor, rows: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the outputs (..., width) and the values (...) of some rows, with a gradient.
+
+        Args:
+            observations: The observations (S, N, ...), as in `seen`.
+            states: The recurrent states before them.
+            begins: Where episodes begin.
+            rows: Indices (...) among the S * N. With a core, each column of (L, n) is consecutive steps.
+        """
+        chosen = observations.flatten(0, 1)[rows.flatten()]
+        features = self._features(chosen).view(*rows.shape, -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states.flatten(0, 1)[rows[0]], begins.flatten(0, 1)[rows])
+        outputs, values = self._policy.judge(features.flatten(0, -2))
+        return self._policy.allowed(outputs, chosen).view(*rows.shape, -1), values.view(rows.shape)
+
+    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Return the values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
+        parts = torch.split(observations.flatten(0, 1), ROWS_AT_ONCE)
+        features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
+        if self._policy.core is not None:
+            features = self._remembered(features, states[0], begins)
+        return self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2])
+
+    def _remembered(self, features: torch.Tensor, state: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Pass the features (T, n, F) of some simulators through the core, step by step."""
+        outputs = []
+        for t, step in enumerate(features):
+            if t:
+                state = state * (1 - begins[t])
+            step, state = self._policy.remember(step, state)
+            outputs.append(step)
+        return torch.stack(outputs)
+
+
+TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
+# Larger networks are bound by matrix products, which torch's BLAS blocks for the caches.
+MOST_PARAMETERS = 300_000
+
+
+def can_fuse(policy: Policy, flat: FlatParameters) -> bool:
+    """Return whether the policy is a small pair of multilayer perceptrons on a CPU, without masks."""
+    return len(policy.heads) == 2 and flat.data.is_cpu and flat.size <= MOST_PARAMETERS and not policy.masked
+
+
+class Kernels:
+    """The kernels on the live parameters and gradient of a policy that `can_fuse`.
+
+    `choices` has the options of each action dimension, and is empty for Gaussian actions.
+    """
+
+    def __init__(self, policy: Policy, flat: FlatParameters, choices: tuple[int, ...]) -> None:
+        layers = [
+            (layer.weight.storage_offset(), layer.bias.storage_offset(), layer.in_features, layer.out_features)
+            for layer in policy.heads.modules()
+            if isinstance(layer, nn.Linear)
+        ]
+        relu = isinstance(policy.chains[0][1], nn.ReLU)
+        log_std = 0 if choices else int(policy.distribution.get_parameter("log_std").storage_offset())
+        table = np.array(layers, np.int64).reshape(2, -1, 4)
+        self.network = flat.data.numpy(), table, relu, np.array(choices, np.int64), log_std, policy.distribution.floor
+        self._grad = flat.grad.numpy()
+
+    def values(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the values (...) of float32 inputs (..., features)."""
+        values = np.empty(inputs.shape[:-1], np.float32)
+        _learning.dense_values(self.network, inputs.contiguous().numpy(), values)
+        return torch.from_numpy(values)
+
+    def gradient(self, minibatch: Minibatch) -> Terms:
+        """Overwrite the flat gradient with that of the minibatch, and return the TERMS."""
+        columns, rows, weights = minibatch
+        return dict(
+            zip(TERMS, _learning.dense_gradient(self.network, *columns, rows, self._grad, weights), strict=True)
+        )
+
+
+class Fused(Recomputation):
+    """Acts, or computes a loss and its backward pass, in one call of a C kernel.
+
+    On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general
+    path and the reference of the tests. This engine keeps the policy's inputs in place of observations, and runs the
+    critic after the rollout.
+    """
+
+    name = "fused kernels"
+
+    def __init__(self, policy: Policy, kernels: Kernels, steps: int, count: int, groups: int) -> None:
+        super().__init__(policy, steps, count, policy.inputs.shape, torch.float32, groups=groups)
+        self.kernels = kernels
+        self._inputs = self._observations.numpy()
+        self._images = any(part.sides is not None for part in policy.inputs.parts)
+
+    def act(self, t: int, observations: torch.Tensor, choices: Choices) -> None:
+        """Keep the inputs of a turn and, unless the rollout is over, write its actions and log-probabilities."""
+        inputs = self._inputs[t]
+        noise, actions, log_probs = choices.arrays
+        features = self._policy.inputs.of(observations) if self._images else observations
+        inputs[:] = features.numpy().reshape(inputs.shape)
+        if t < len(noise):
+            _learning.dense_act(self.kernels.network, inputs, noise[t], actions[t], log_probs[t])
+
+    def finish(self, choices: Choices) -> tuple[Array, ...]:
+        """Compute the values of all T + 1 steps, and return inputs, actions and log-probabilities of the first T."""
+        _learning.dense_values(self.kernels.network, self._inputs, self._values.numpy())
+        return self._inputs[: -self._groups], *choices.arrays[1:]
+
+    def log_probs(self, choices: Choices) -> torch.Tensor:
+        """Return the log-probabilities that the kernel has written."""
+        return choices.log_probs
+
+    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+        """Return the values (S, N) of inputs like those of `seen`."""
+        return self.kernels.values(observations)
+
+    def gradient(self, grad: torch.Tensor, loss: object, minibatch: Callable[[], Minibatch]) -> Terms:
+        """Overwrite the flat gradient in one call of the kernel, and return the loss's terms."""
+        return self.kernels.gradient(minibatch())
+
+    def begin(self) -> None:
+        """Do nothing, as there is no recurrent state to carry over."""
+
+    def _features(self, observations: torch.Tensor) -> torch.Tensor:
+        return observations
+
+    def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
+        """Return the values of the observations (n, ...)."""
+        return self.kernels.values(self._policy.inputs.of(observations))
+
+    @torch.no_grad()
+    def dead_units(self) -> torch.Tensor:
+        """Return the share of hidden units that ReLU keeps at 0 on the whole rollout, or NaN without ReLU."""
+        highest = []
+        for layers in self._policy.chains:
+            rows = self._observations.flatten(0, 1)
+            for linear, activation in zip(layers[:-1:2], layers[1::2], strict=True):
+                if isinstance(activation, nn.ReLU):
+                    rows = activation(linear(rows))
+                    highest.append(rows.amax(0))
+        return (torch.cat(highest) == 0).float().mean() if highest else torch.tensor(torch.nan)

@@ -1,1 +1,0 @@
-"""--algorithm auto: `choice` finds the candidates, `probe` tries the simulator, and `rule` decides."""

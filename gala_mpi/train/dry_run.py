@@ -1,0 +1,164 @@
+"""A dry run, which shows each setting with its value and source. It starts no MPI, and writes nothing."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from gymnasium.spaces import Box
+
+from gala_mpi import output
+from gala_mpi.control.policy_view import policy_view
+from gala_mpi.envs.kinds.registry import find_kind
+from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.spaces import Actions, Observations, Space
+from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.gossip.effective_neighbours import effective_neighbours
+from gala_mpi.gossip.topology import find_relay_group, make_topology
+from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.runs.datasets.description import Spaces
+from gala_mpi.runs.outcome import counted_steps
+from gala_mpi.settings import TrainConfig
+from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.settings.files import SETTINGS
+from gala_mpi.settings.resolve import for_ranks
+from gala_mpi.settings.schema import STORED, as_text, flat_values
+from gala_mpi.settings.sections import MLP, NETWORKS
+from gala_mpi.train.auto import OpenChoice, read_or_open
+from gala_mpi.train.configure import Resolution, ignored
+from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces, ranks_that_count
+from gala_mpi.units import steps_of_budget
+from gala_mpi.user_code import SimulatorError
+
+
+def describe_job(flags: Mapping[str, Any], size: int) -> str:
+    """Describe the run that `flags` would start on `size` ranks. Raises UsageError if it would be refused."""
+    read = read_or_open(flags, size, dry=True)
+    resolution = _decide(read) if isinstance(read, OpenChoice) else read
+    config = resolution.settings.config
+    ranks = size // config.environment.ranks_per_simulator
+    resolution.notes += _check_folders(config)
+    done = counted_steps(config.run.resume) if config.run.resume else 0
+    can_start = not find_kind(config.environment).traits.is_costly and ranks == size
+    try:
+        agents = _read_spaces(resolution, ranks, done) if can_start else 1
+    except (UsageError, SimulatorError) as error:
+        # The error may be this node's alone, and the settings are still of use.
+        output.say("\n".join(_table(resolution, ranks)))
+        raise UsageError(str(error)) from error
+    if resolution.settings.values["from_spaces"]:
+        _assume_spaces(resolution)
+
+    config = resolution.settings.config
+    lines = [*_table(resolution, ranks), *_opening_lines(config, ranks, agents), *resolution.notes]
+    if done:
+        lines.append(f"resume: {steps_of_budget(done, config.run.total_steps)} are done")
+    if done >= config.run.total_steps:
+        lines.append(f"warning: the budget includes the steps that are done; raise --total-steps above {done}")
+    elif warning := budget_warning(config, ranks, agents):
+        lines.append(f"warning: {warning}")
+    return "\n".join([*lines, f"dry run for {size} rank{'s' * (size > 1)}: nothing was written"])
+
+
+def _decide(choice: OpenChoice) -> Resolution:
+    with closing(Watchdog("dry run")) as watchdog, choice.limit(watchdog):
+        return choice.decide(watchdog)
+
+
+def _nearest_existing(config: TrainConfig) -> Path:
+    """Return the run's folder, or what it would be made in."""
+    out = (config.run.resume or config.record.out or Path("runs")).absolute()
+    return next(filter(os.path.exists, (out, *out.parents)))
+
+
+def _check_folders(config: TrainConfig) -> list[str]:
+    """Raise ConfigError for a folder that cannot serve on any node. Returns warnings on what may differ by node."""
+    if sources := spec_for(config.learner.algorithm).prior_sources(config):
+        # It imports h5py.
+        from gala_mpi.runs.datasets.replay import check_source
+
+        for source in filter(os.path.exists, sources):
+            check_source(Path(source))
+    if not (place := _nearest_existing(config)).is_dir():
+        raise ConfigError.because("out", f"{place} is a file, so no folder can be made in it; choose another path")
+    if not os.access(place, os.W_OK | os.X_OK):
+        return [f"warning: {place} cannot be written from this node; make sure that the job's nodes can write there"]
+    return []
+
+
+def _read_spaces(resolution: Resolution, ranks: int, done: int) -> int:
+    """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
+    settings = resolution.settings
+    config = settings.config
+    with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as raw:
+        view = policy_view(config.environment, raw)
+        spec = spec_for(config.learner.algorithm)
+        check_spaces(config, view.observations, view.actions)
+        settings.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
+        settings.assign_changes(for_spaces(config, view.observations, view.actions), "derived from the spaces")
+        if config.environment.action_masks is None and not view.actions.choices:
+            # For discrete actions only a reset tells.
+            settings.assign({"action_masks": False}, "derived from the spaces")
+        settings.assign_changes(
+            for_ranks(settings.config, ranks, view.agents), f"derived from batch_steps, for {view.agents} agents"
+        )
+        spaces = Spaces.of(view)
+        if spec.records_transitions(config):
+            # It imports torch.
+            from gala_mpi.train.stored_transitions import disk_lines, load_prior, most_loaded_transitions
+
+            resolution.notes += disk_lines(config, spaces, _nearest_existing(config), done)
+            if spec.prior_sources(config):
+                resolution.notes += load_prior(config, spaces, most_loaded_transitions(config, spaces) // 2)[1]
+        return view.agents
+
+
+def _assume_spaces(resolution: Resolution) -> None:
+    """Derive what depends on the spaces from likely ones. A preset's own values fit no solver."""
+    config = resolution.settings.config
+    vector = Box(-1, 1, (FEW_INPUTS,))
+    observed: Space = vector
+    described = f"up to {FEW_INPUTS} observed numbers"
+    if config.policy.network in set(NETWORKS) - {"auto", MLP}:
+        observed = Box(0, 255, (84, 84, 3), np.uint8)
+        described = "images"
+    learner = for_spaces(config, Observations.of(observed), Actions.of(vector)).learner
+    undecided = config.learner.from_spaces
+    resolution.settings.assign_changes(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
+    resolution.notes.append(
+        f"no simulator was started: this assumes one agent, {described} and continuous actions; "
+        f"other spaces may change {', '.join(undecided)}"
+    )
+
+
+def _table(resolution: Resolution, ranks: int) -> list[str]:
+    config = resolution.settings.config
+    lines = []
+    reasons = ignored(config, ranks)
+    for title, section in vars(config).items():
+        lines.append(f"[{title}]")
+        for name, value in flat_values(section).items():
+            if SETTINGS[name].mark == STORED:
+                continue
+            source = resolution.settings.sources[name]
+            if name in config.learner.from_spaces:
+                source += ", until the spaces choose"
+            if name in reasons and value not in (None, ()) and value is not False:
+                source += f"; ignored because {reasons[name]}"
+            lines.append(f"{name:24}  {as_text(value) or '-':20}  {source}")
+        lines.append("")
+    return lines
+
+
+def _opening_lines(config: TrainConfig, ranks: int, agents: int) -> list[str]:
+    """Return the first lines of the run, if all ranks are on one node."""
+    group_size = len(find_relay_group(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
+    counted = ranks_that_count(
+        config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)), group_size
+    )
+    return describe(config, ranks, counted, agents, group_size)

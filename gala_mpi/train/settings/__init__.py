@@ -1,1 +1,0 @@
-"""From flags or keywords to a checked configuration."""
