@@ -1,8 +1,6 @@
-"""A command on all ranks of a job: how MPI starts, what becomes of an exception, and how MPI ends.
+"""A command on all ranks of a job: how MPI starts and ends, what becomes of an exception, and MPI solvers beside it.
 
-MPI's start and its end wait for all ranks, and hear no signal meanwhile. So both have a limit.
-
-What `train` and `eval` do if an MPI solver was launched beside them.
+MPI's start and its end wait for all ranks, and handle no signal meanwhile. So both have a time limit.
 """
 
 from __future__ import annotations

@@ -114,21 +114,17 @@ def train(args: list[str]) -> int:
 def _start_training(name: str, args: list[str]) -> int:
     switches = [flag for arg in args if (flag := arg.replace("_", "-")) in ("--dry-run", "--no-dry-run")]
     if switches[-1:] == ["--dry-run"]:
-        from gala_mpi.cli import train as dry_run
-
-        return _print_once(dry_run.report(args)) if is_first_process() else EXIT_OK
+        return _print_once(COMMANDS[name].load().report(args)) if is_first_process() else EXIT_OK
     stop = StopRequest()
     at_end: list[Callable[[int], None]] = []
 
     def run(args: list[str], comm: Intracomm) -> int:
-        from gala_mpi.cli import train as train_command
-
-        return train_command.run(args, comm, stop, at_end)
+        return int(COMMANDS[name].load().run(args, comm, stop, at_end))
 
     # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
     # for a rank that an exception ends there.
     with heard_by(stop, speaks=is_first_process()):
-        return _beside_solvers(name, args, run, at_end)
+        return under_mpi(name, lambda world: on_learners(args, world, at_end, run), at_end)
 
 
 def _start_with_simulators(name: str, args: list[str]) -> int:
@@ -140,13 +136,7 @@ def _start_with_simulators(name: str, args: list[str]) -> int:
     def run(args: list[str], comm: Intracomm) -> int:
         return int(module.run(on_all_ranks(comm, lambda: parse_options(name, args)), comm))
 
-    return _beside_solvers(name, args, run, [])
-
-
-def _beside_solvers(
-    name: str, args: list[str], run: Callable[[list[str], Intracomm], int], at_end: list[Callable[[int], None]]
-) -> int:
-    """Call `run` under MPI, in a job that may include the ranks of a solver."""
+    at_end: list[Callable[[int], None]] = []
     return under_mpi(name, lambda world: on_learners(args, world, at_end, run), at_end)
 
 

@@ -1,9 +1,4 @@
-"""The command `gala-mpi train`: a launch whose settings are arguments, and whose result is an exit code.
-
-The options of `gala-mpi train`, and its short and its full help.
-
-The arguments of `gala-mpi train --dry-run`.
-"""
+"""The command `gala-mpi train`: its options, its help, its dry run and its start."""
 
 from __future__ import annotations
 
@@ -27,15 +22,13 @@ from gala_mpi.settings.files import default_preset, load_preset
 from gala_mpi.settings.resolve import with_file
 from gala_mpi.settings.schema import STORED, as_text, at_least, flag_name, flat_values, list_settings
 from gala_mpi.settings.sections import DERIVED_FROM
-from gala_mpi.train.auto import read_or_open
-from gala_mpi.train.callbacks import Callback
-from gala_mpi.train.configure import check, resolve
-from gala_mpi.train.launch import Launch
-from gala_mpi.train.signals import StopRequest
 from gala_mpi.user_code import restore_exit
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from gala_mpi.train.callbacks import Callback
+    from gala_mpi.train.signals import StopRequest
 
 
 HELP = """Train a policy, on one process or on all ranks of mpirun.
@@ -173,9 +166,6 @@ def report(args: list[str]) -> str:
     return describe_job(given, size)
 
 
-__all__ = ["check", "flags", "parse", "run"]
-
-
 def flags(args: list[str]) -> dict[str, Any]:
     """Return the settings that `args` give, by name. Raises UsageError."""
     given = read_flags(TrainOptions, "train", args)
@@ -187,6 +177,8 @@ def flags(args: list[str]) -> dict[str, Any]:
 
 def parse(args: list[str]) -> TrainConfig:
     """Return the configuration that `args` describe for one rank, without its checks. Raises UsageError."""
+    from gala_mpi.train.configure import resolve
+
     return resolve(flags(args)).settings.config
 
 
@@ -206,6 +198,10 @@ def run(
         at_end: The list of what must be called with the job's exit code. The run adds to it.
         callbacks: Further callbacks of this rank.
     """
+    # The help needs none of these.
+    from gala_mpi.train.auto import read_or_open
+    from gala_mpi.train.launch import Launch
+
     started = Launch(lambda: read_or_open(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:

@@ -1,4 +1,4 @@
-"""The settings of a run: their types and ranges, spellings, presets and files."""
+"""The settings of a run: their declaration, presets, and the path from flags to a configuration."""
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings.config import TrainConfig

@@ -1,12 +1,4 @@
-"""The configuration of a training run. Flags, keywords, presets and a run's own record all give this structure.
-
-Limits on the sizes of a run, checked before anything is allocated.
-
-They are far above what trains well, and catch a mistyped number before it exhausts a node. They are not part of the
-configuration's own checks, because a stored run must open whatever its sizes are.
-
-The settings of a run as one mapping, in which each value knows its source.
-"""
+"""The configuration of a training run, the limits on its sizes, and the mapping in which it is put together."""
 
 from __future__ import annotations
 
@@ -83,7 +75,11 @@ def _excesses(config: TrainConfig, most_simulators: int) -> Iterator[tuple[str, 
 
 
 def check_limits(config: TrainConfig, resumed: TrainConfig | None = None, most_simulators: int = SIMULATORS) -> None:
-    """Raise ConfigError for a size above its limit, unless the `resumed` run already has that size."""
+    """Raise ConfigError for a size above its limit, unless the `resumed` run already has that size.
+
+    The limits are far above what trains well, and catch a mistyped number before it exhausts a node. They are not among
+    the configuration's own checks, because a stored run must open whatever its sizes are.
+    """
     known = set() if resumed is None else set(_excesses(resumed, most_simulators))
     for excess in _excesses(config, most_simulators):
         if excess not in known:

@@ -1,6 +1,6 @@
-"""Operating conditions, as --condition and --unseen-condition give them. Nothing in them is executed.
+"""The arguments of an environment (--env-kwargs), and named sets of changes to them (--condition).
 
-Keyword arguments of an environment, as `--env-kwargs` gives them. Nothing in them is executed.
+Nothing in them is executed.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class _JsonWords(ast.NodeTransformer):
         return ast.Constant(JSON_WORDS[node.id]) if node.id in JSON_WORDS else node
 
 
-def value_of(text: str) -> Any:
+def parse_literal(text: str) -> Any:
     """Parse JSON or a Python literal. Any other text is returned as it is.
 
     Raises ValueError if the text is in brackets and is neither: that is a typing error more often than a string.
@@ -111,7 +111,7 @@ def keyword(text: str, identity: PlaceholderValues | None = None) -> tuple[str, 
         raise ConfigError("env_kwargs", text, "key=value, such as gravity=-5")
     identity = identity or _Marked(folder="{folder}")
     try:
-        parsed = value_of(filled(value, _Marked(identity.index, identity.seed)))
+        parsed = parse_literal(filled(value, _Marked(identity.index, identity.seed)))
         return name, _with_folder(parsed, identity) if "{folder}" in value else parsed
     except ValueError as error:
         remedy = f"check its brackets and quotes, or pass a string as '{name}=\"...\"'"
@@ -134,7 +134,7 @@ def as_keyword(name: str, value: object, *, exact: bool) -> str:
     # Only Python has tuples, and only JSON has infinity.
     for spell in (json.dumps, repr):
         with contextlib.suppress(ValueError, TypeError):
-            back = value_of(text := spell(value))
+            back = parse_literal(text := spell(value))
             if (repr(back) == repr(value) and type(back) is type(value)) or (not exact and back == value):
                 return f"{name}={unquoted(text)}"
     reason = f"{name} is not a Python literal but a {type(value).__name__}"

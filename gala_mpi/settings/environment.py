@@ -1,7 +1,4 @@
-"""The section [environment]: settings of the environment and its simulators.
-
-The values of --max-action-change: one for all actuators, or one for each.
-"""
+"""The section [environment]: the settings of the environment and its simulators."""
 
 from __future__ import annotations
 

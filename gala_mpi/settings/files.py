@@ -22,7 +22,7 @@ from gala_mpi.settings.schema import STORED, build, list_settings, section_class
 from gala_mpi.settings.spellings import preset_names as preset_names
 from gala_mpi.settings.upgrade import CONFIG_FORMAT, REMOVED, upgrade_settings
 from gala_mpi.text_files import excerpt, read_text
-from gala_mpi.validation import parse_toml as parse_toml
+from gala_mpi.validation import parse_toml
 
 # The largest size of the settings that a run stores, and of a preset with its comments.
 CONFIG_BYTES = 2**14

@@ -1,8 +1,6 @@
-"""The path of a run's settings: a preset or a stored run, and then the flags.
+"""The path of a run's settings: a preset or a stored run, then the flags, and then the derived values.
 
-The values in a user's own preset file count as flags that come first. `derive` then fills in what follows from the job.
-
-The values that follow from others: defaults that adapt to the job, and a rank's share of the job's sizes.
+The values in a user's own preset file count as flags that come first.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from gala_mpi.settings.environment import (
     same_changes,
 )
 from gala_mpi.settings.files import SETTINGS, Preset, load_preset, preset_names, preset_settings, read_preset
-from gala_mpi.settings.schema import STORED, flat_values, list_settings
+from gala_mpi.settings.schema import STORED, flat_values
 from gala_mpi.settings.sections import DERIVED_FROM, PolicyConfig
 
 FEWEST_BATCHES = 40
@@ -81,7 +79,7 @@ def derive(settings: SourcedSettings, ranks: int, conditions: int = 1) -> None:
         if values[total] is not None:
             # Whoever edits a configuration may overlook the setting for the whole job.
             has_both = settings.sources[name] == settings.sources[total] and values["resume"] is None
-            if has_both and values[name] not in (of_rank[name], list_settings(TrainConfig)[name].default):
+            if has_both and values[name] not in (of_rank[name], SETTINGS[name].default):
                 message = "the preset's %s = %s becomes %s, as it also sets %s; delete that to keep %s"
                 log.warning(message, name, values[name], of_rank[name], total, values[name])
             settings.assign({name: of_rank[name]}, f"derived from {total}")

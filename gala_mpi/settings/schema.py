@@ -1,11 +1,7 @@
-"""The settings of a command, as the fields of its dataclass declare them.
+"""The declaration of settings: each is a field of a command's dataclass, with a type, a default and a range.
 
-Flags, keywords, the keys of a preset, the help and the reference are all made from this. A field's help is the string
-that follows it in its class.
-
-Annotations that say how a setting is given.
-
-Range checks of a section's settings. Each raises ConfigError.
+Flags, keywords, the keys of a preset, the help and the reference are all made from the fields. A field's help is the
+string that follows it in its class.
 """
 
 from __future__ import annotations
@@ -56,9 +52,6 @@ def fraction(section: object, *names: str) -> None:
         value = getattr(section, name)
         if not 0 <= value <= 1:
             raise ConfigError(name, value, "a number from 0 to 1")
-
-
-Options = TypeVar("Options")
 
 
 @dataclass(frozen=True)
@@ -154,7 +147,7 @@ def flat_values(options: Any) -> dict[str, Any]:
     return {name.rstrip("_"): value for section in sections for name, value in vars(section).items()}
 
 
-def build(options: type[Options], values: Mapping[str, Any]) -> Options:
+def build(options: type[T], values: Mapping[str, Any]) -> T:
     """Make a command's options from values by name, and defaults. Raises ConfigError for a value out of range."""
     owner: Any = options
     if sections := section_classes(owner):

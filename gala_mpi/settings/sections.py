@@ -1,12 +1,6 @@
-"""The sections of a run's settings, as one frozen structure. A value out of range raises ConfigError.
+"""The sections [run], [policy], [exchange] and [record], and the structure that holds all sections.
 
-The section [run]: settings of the run as a whole.
-
-The section [policy]: settings of the network.
-
-The section [exchange]: settings of the exchange between ranks.
-
-The section [record]: settings of metrics and checkpoints.
+A value out of range raises ConfigError.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from gala_mpi.settings.env_kwargs import PLACEHOLDER, value_of
+from gala_mpi.settings.env_kwargs import PLACEHOLDER, parse_literal
 
 CONFIG_FORMAT = 5
 
@@ -163,6 +163,6 @@ def _quote_literal(keyword: str) -> str:
         json.loads(value)
         return keyword
     with contextlib.suppress(ValueError):
-        if value_of(value) == value:
+        if parse_literal(value) == value:
             return keyword
     return f"{name}={json.dumps(value)}"

@@ -1,12 +1,7 @@
-"""--algorithm auto: it finds the candidates, tries the simulator, and applies a rule.
+"""The choice of an algorithm and a budget by --algorithm auto.
 
-One rank chooses, and sends the result to all. docs/results/budgets.md has the rule's scores.
-
---algorithm auto: `choice` finds the candidates, `probe` tries the simulator, and `rule` decides.
-
-The rule of --algorithm auto, with all its thresholds. docs/results/budgets.md has its scores.
-
-A short trial of one simulator before a run begins. Its steps are neither learned from nor counted.
+One rank finds the candidates, tries a simulator, and applies the rule. The steps of the trial are neither learned from
+nor counted. docs/results/budgets.md has the rule's scores.
 """
 
 from __future__ import annotations

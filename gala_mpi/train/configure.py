@@ -1,12 +1,6 @@
-"""Warnings on settings that change nothing in a run.
+"""The reading and checking of a run's settings, before anything is made.
 
-From flags or keywords to a checked configuration.
-
-The settings of a run, read together with the stored runs and the kind of simulator that they name.
-
-The reading and checking of a run's settings, before anything is made.
-
-Whether evaluations during training run on the simulators of training (--eval-simulators).
+This adds to `gala_mpi.settings.resolve` what needs the stored runs, the kind of simulator or the topology.
 """
 
 from __future__ import annotations
@@ -35,6 +29,11 @@ from gala_mpi.settings.config import SourcedSettings, check_limits
 from gala_mpi.settings.files import CONFIG_BYTES, LEFT_OUT, as_toml, read_preset
 from gala_mpi.settings.resolve import apply_flags, derive
 from gala_mpi.settings.schema import flag_name, flat_values
+
+# A path may have 4,096 bytes, and the files of a run need the rest.
+LONGEST_FOLDER = 3900
+RMSPROP_SETTINGS = ("rmsprop_alpha", "rmsprop_epsilon")
+log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -95,11 +94,6 @@ def trained_run(init_from: Path) -> TrainConfig:
     return trained_config(at_home("init_from", init_from), "init_from")
 
 
-# A path may have 4,096 bytes, and the files of a run need the rest.
-LONGEST_FOLDER = 3900
-log = logging.getLogger(__name__)
-
-
 def read_settings(
     flags: Mapping[str, Any], size: int, base: TrainConfig | None = None, *, dry: bool = False
 ) -> Resolution:
@@ -152,29 +146,16 @@ def _check_resume(config: TrainConfig, resumed: TrainConfig | None, folder: Path
 
 
 def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
-    """Raise ConfigError if `size` ranks cannot run the configuration, or else return it with absolute paths.
-
-    A run may be resumed from another working folder.
-    """
-    name = config.exchange.topology
+    """Raise ConfigError if `size` ranks cannot run the configuration, or else return it with absolute paths."""
     per_simulator = config.environment.ranks_per_simulator
     kind = find_kind(config.environment)
     check_environment(config.environment, dry=dry)
     if size % per_simulator:
         raise ConfigError("ranks_per_simulator", per_simulator, f"a divisor of the job's number of ranks, {size}")
-    make_topology(name, size // per_simulator)
+    make_topology(config.exchange.topology, size // per_simulator)
     if evaluates_on_own(config, size // per_simulator) and kind.describe().holds_out:
         log.warning("--eval-simulators own uses the starts of training; only gala-mpi eval uses the held-out ones")
-    if name not in TOPOLOGIES:
-        config = replace(config, exchange=replace(config.exchange, topology=str(Path(name).absolute())))
-    if config.run.init_from is not None:
-        config = replace(config, run=replace(config.run, init_from=config.run.init_from.absolute()))
-    sources = dict.fromkeys(os.path.abspath(at_home("replay_from", Path(one))) for one in config.run.replay_from)  # noqa: PTH100
-    for source in sources if config.run.resume is None else ():
-        with reaching("replay_from", source):
-            if not Path(source).is_dir():
-                raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
-    config = replace(config, run=replace(config.run, replay_from=tuple(sources)))
+    config = _with_absolute_paths(config)
     _check_storable(config)
     for condition in kind.conditions():
         kind.check_condition(condition)
@@ -186,6 +167,21 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
         raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
     _check_folder(config.record.out, config.run.resume)
     return config
+
+
+def _with_absolute_paths(config: TrainConfig) -> TrainConfig:
+    """Make the paths absolute, since a run may be resumed from another working folder. Raises ConfigError."""
+    run = config.run
+    exchange = config.exchange
+    if exchange.topology not in TOPOLOGIES:
+        exchange = replace(exchange, topology=str(Path(exchange.topology).absolute()))
+    sources = dict.fromkeys(os.path.abspath(at_home("replay_from", Path(text))) for text in run.replay_from)  # noqa: PTH100
+    for source in sources if run.resume is None else ():
+        with reaching("replay_from", source):
+            if not Path(source).is_dir():
+                raise ConfigError("replay_from", source, "the folder of a run or a dataset; there is none here")
+    run = replace(run, init_from=run.init_from and run.init_from.absolute(), replay_from=tuple(sources))
+    return replace(config, run=run, exchange=exchange)
 
 
 def _check_folder(out: Path | None, resume: Path | None) -> None:
@@ -241,9 +237,6 @@ def _why_not_on_own(config: TrainConfig, ranks: int) -> str | None:
     if ranks > 1 and config.exchange.exchange == "gossip" and config.exchange.max_staleness is not None:
         return "under --max-staleness ranks would wait for one that evaluates; give no such bound"
     return None
-
-
-RMSPROP_SETTINGS = ("rmsprop_alpha", "rmsprop_epsilon")
 
 
 def unused(given: Mapping[str, Any], config: TrainConfig, ranks: int) -> Iterator[str]:

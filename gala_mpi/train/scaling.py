@@ -1,7 +1,4 @@
-"""What the size of a job means for learning: its batch, its learning rate, and whether its budget is enough.
-
-The defaults that depend on an environment's spaces.
-"""
+"""What the spaces and the size of a job mean for learning: defaults, batch, learning rate and budget."""
 
 from __future__ import annotations
 
@@ -127,7 +124,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     if agents > 1:
         sizes += f", {agents} agents each"
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
-    batch = _job_steps(config, sharing, agents)
+    batch = format_count(_job_steps(config, sharing, agents), "step")
 
     features = [spec.name, f"learning rate {learning_rate(config, counted):.3g}"]
     features += spec.describe(config, ranks, _job_steps(config, 1, agents))
@@ -140,7 +137,7 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     if learner.normalise_observations:
         features.append("normalised observations")
     lines = [
-        f"batch: {format_count(batch, 'step')} (ranks x simulators x rollout = {sizes}), {format_count(updates, 'update')}",
+        f"batch: {batch} (ranks x simulators x rollout = {sizes}), {format_count(updates, 'update')}",
         f"learner: {', '.join(features)}",
     ]
     # The others have no lines of their own, and a dry run of them need not import torch.

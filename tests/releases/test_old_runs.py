@@ -2,8 +2,6 @@
 
 import dataclasses
 import json
-import subprocess
-import sys
 import tomllib
 
 import h5py
@@ -142,9 +140,10 @@ def test_a_report_groups_runs_by_a_setting_that_one_of_them_lacks(first, tmp_pat
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("script", "table"), [("learning_curves", "learning-curve"), ("consensus", "consensus")])
-def test_the_analysis_scripts_join_the_segments(script, table, first):
-    subprocess.run([sys.executable, ROOT / "analysis" / f"{script}.py", first], check=True, timeout=480)
+@pytest.mark.parametrize(("command", "table"), [("learning-curves", "learning-curve"), ("consensus", "consensus")])
+def test_the_analysis_commands_join_the_segments(command, table, first):
+    done = analyse(command, first)
+    assert done.returncode == 0, done.stderr
     assert pd.read_csv(first / f"{table}.csv")["time_s"].max() > read_run(first).segments[1].resumed.time_s
 
 

@@ -116,16 +116,16 @@ def test_a_configuration_that_could_not_be_kept_is_refused(value: str, allowed: 
     """Nobody could go on with the run."""
     config = train_command.parse(["--preset", "cartpole", "--env-kwargs", value])
     with pytest.raises(ConfigError, match=f"--env-kwargs: invalid value .*mesh.*; expected {allowed}") as refusal:
-        train_command.check(config, 1)
+        checks.check(config, 1)
     assert len(str(refusal.value)) < 300
 
 
 def test_curves_for_tensorboard_need_tensorboard(monkeypatch: pytest.MonkeyPatch) -> None:
     config = train_command.parse(["--preset", "cartpole", "--tensorboard"])
-    assert train_command.check(config, 1).record.tensorboard
+    assert checks.check(config, 1).record.tensorboard
     monkeypatch.setitem(sys.modules, "tensorboard", None)
     with pytest.raises(ConfigError, match=r"tensorboard.*pip install 'gala-mpi\[tensorboard\]'"):
-        train_command.check(config, 1)
+        checks.check(config, 1)
 
 
 @pytest.mark.parametrize("value", [64, -1, 2**62, 1.5, "x", "", True, [], [1], [1.5], [True], [[1]], {}, {"x": 1}])
