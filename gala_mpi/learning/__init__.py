@@ -1,1 +1,1 @@
-"""Reinforcement learning within one rank: networks, rollouts and algorithms. Start at `algorithms.base`."""
+"""Reinforcement learning within one rank: networks, rollouts and algorithms. Start at `algorithm`."""

@@ -1,12 +1,10 @@
-"""A2C's loss (Mnih et al. 2016, arXiv:1602.01783), with a function for each term.
+"""Advantage actor-critic (Mnih et al. 2016, arXiv:1602.01783) in its synchronous form: one step for each rollout.
 
-These functions define the loss. For small dense networks on a CPU, `src/learning/dense.c` computes the same much
-faster, and they are not called. **To train with an edit to them, set GALA_MPI_AUTOGRAD=1.**
-`tests/learning/test_references.py` fails while the two differ.
+`actor_critic_loss` defines the loss, with a function for each term. For small dense networks on a CPU,
+`src/learning/dense.c` computes the same much faster, and those functions are not called. **To train with an edit to
+them, set GALA_MPI_AUTOGRAD=1.** `tests/learning/test_references.py` fails while the two differ.
 
 Tensors are (T, N). Each term is a mean over the rows: their `weights` are 0 where a row is not valid, and sum to 1.
-
-Advantage actor-critic (Mnih et al. 2016, arXiv:1602.01783) in its synchronous form: one step for each rollout.
 """
 
 from __future__ import annotations

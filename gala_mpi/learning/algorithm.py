@@ -140,7 +140,7 @@ class Inherited(NamedTuple):
     state: Mapping[str, Array]
 
 
-class Earlier(NamedTuple):
+class StoredTransitions(NamedTuple):
     """Transitions from disk: the `prior` ones of each source of --replay-from, and this rank's part of the run's `own`.
 
     The run's intact data stands for `steps` steps, of which `unlearned` came after its checkpoints. Ranks that
@@ -152,6 +152,9 @@ class Earlier(NamedTuple):
     steps: int
     unlearned: int
     inherited: Inherited | None = None
+
+
+Earlier = StoredTransitions
 
 
 class Prediction(NamedTuple):
@@ -272,7 +275,7 @@ class Algorithm(ABC):
     def change_environment(self) -> None:  # noqa: B027
         """Drop those of `Context.statistics` that may not hold in another environment, after --init-from."""
 
-    def refill(self, load: Callable[[], Earlier]) -> None:  # noqa: B027
+    def refill(self, load: Callable[[], StoredTransitions]) -> None:  # noqa: B027
         """Call `load` before `start` if transitions on disk are of use. That is collective, and makes them count."""
 
     def receive(self) -> None:  # noqa: B027

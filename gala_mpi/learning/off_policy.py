@@ -1,20 +1,8 @@
-"""Transitions that were read from disk, and which of them no checkpoint has learned from.
-
-A resume learns from those and adds them to the statistics, but only once: the checkpoint's parameters and statistics
-hold all the others already.
-
-What off-policy algorithms share: when a rank acts, shares transitions, learns and mixes.
+"""What off-policy algorithms share: when a rank acts, shares transitions, learns and mixes.
 
 `OffPolicy` steps the simulators through a `Collection`, shares their transitions, adds them to the replay and its
 scales, and takes as many gradient steps as the `ReplayPace` says. `Credit` holds what is owed for transitions from
 disk.
-
-How an off-policy rank steps its simulators, and when that leaves it time to learn.
-
-Simulators in the rank's own process take turns with the learner. Workers and solvers compute while it learns, and each
-gets its next action as soon as it is done. With a fixed replay ratio they step together, so timing decides nothing.
-
-The replay ratio: how many gradient steps a rank must have taken since its start, and how many it may.
 """
 
 from __future__ import annotations
@@ -25,7 +13,7 @@ import zlib
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -35,7 +23,7 @@ from gala_mpi.envs.simulators import Episode, Step
 from gala_mpi.envs.spaces import Actions, Array, Observations, has_bounds
 from gala_mpi.envs.steps import Transcriber, transition_type
 from gala_mpi.envs.supervisor import Background
-from gala_mpi.learning.algorithm import Algorithm, Context, Earlier, Inherited, Saved, Update
+from gala_mpi.learning.algorithm import Algorithm, Context, Inherited, Saved, StoredTransitions, Update
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 from gala_mpi.learning.replay import HEURISTICS, SCALE_STATISTICS, Batch, ReplayBuffer, Scales, capacity
@@ -90,7 +78,7 @@ class OffPolicy(Algorithm):
         self._no_rows = np.zeros(0, row_type)
         self.replay = ReplayBuffer(row_type, self.room_for_transitions(config, row_type))
         self.scales = Scales(self.simulators.normaliser, context.statistics, self.simulators.actions)
-        self._credit = Credit(Earlier([], self._no_rows, 0, 0), self.replay)
+        self._credit = Credit(StoredTransitions([], self._no_rows, 0, 0), self.replay)
 
         self.batch_rows = batch_rows(config, context.ranks)
         """This rank's share of --replay-batch."""
@@ -138,7 +126,7 @@ class OffPolicy(Algorithm):
         lengths = np.broadcast_to(return_steps, places.shape)
         return self.scales.batch(self.replay.returns(places, lengths, gamma, self.scales.outliers), gamma)
 
-    def refill(self, load: Callable[[], Earlier]) -> None:
+    def refill(self, load: Callable[[], StoredTransitions]) -> None:
         earlier = load()
         self.inherited = earlier.inherited
         self._credit = Credit(earlier, self.replay)
@@ -292,22 +280,6 @@ class OffPolicy(Algorithm):
 IDLE_S = 0.05
 
 
-class Agent(Protocol):
-    """What the collection asks of the algorithm."""
-
-    def act(self, observations: Array) -> Array:
-        """Choose actions (N, k) for raw observations (N, ...)."""
-
-    def take_steps(self, steps: list[Step]) -> None:
-        """Take the results of the groups of simulators that have finished a step."""
-
-    def receive(self) -> None:
-        """Take in the transitions that other ranks have sent."""
-
-    def learn(self, has_time: Callable[[], bool]) -> None:
-        """Take the gradient steps that are owed, and more while there is time."""
-
-
 class Collection:
     """Steps the simulators with the `agent`'s actions, and lets it learn when there is time.
 
@@ -315,29 +287,29 @@ class Collection:
     each gets its next action as soon as it is done. With `in_lockstep` they step together, so timing decides nothing.
     """
 
-    def __init__(self, context: Context, agent: Agent, *, in_lockstep: bool) -> None:
+    def __init__(self, context: Context, agent: OffPolicy, *, in_lockstep: bool) -> None:
         normalised = cast(NormalisedSimulators, context.simulators)
         self._context = context
         self._agent = agent
         self._in_lockstep = in_lockstep
-        self._locking = normalised.raw
-        self._unattended = context.unattended or normalised.raw
+        self._locked = normalised.raw
+        self._unlocked = context.unattended or normalised.raw
         self.row_type = transition_type(normalised.observations, normalised.actions)
         # A run has set the transcriber that stores the transitions. Outside a run there is none.
-        self._transcriber = self._unattended.transcriber or Transcriber(self.row_type, normalised.count)
-        self._unattended.transcriber = self._transcriber
+        self._transcriber = self._unlocked.transcriber or Transcriber(self.row_type, normalised.count)
+        self._unlocked.transcriber = self._transcriber
 
     @property
     def has_steps_under_way(self) -> bool:
         """Whether a worker or solver is still computing."""
-        background = self._unattended.background
+        background = self._unlocked.background
         return background is not None and bool(background.running)
 
     def step(self) -> None:
         """Complete a step of at least one group of simulators, and let the agent learn."""
         # The rows of groups that are still running mean nothing.
         actions = self._agent.act(self._transcriber.observations.copy())
-        if background := self._unattended.background:
+        if background := self._unlocked.background:
             self._step_overlapped(actions, background)
         else:
             self._step_in_turns(actions)
@@ -345,13 +317,13 @@ class Collection:
 
     def finish(self) -> None:
         """Wait for the steps that are under way, and hand them to the agent, which does not learn."""
-        if background := self._unattended.background:
+        if background := self._unlocked.background:
             while not background.ready(together=True):
                 self._idle(background, together=True)
             self._agent.take_steps([step for _, step in background.collect()])
 
     def _step_in_turns(self, actions: Array) -> None:
-        simulators = self._locking
+        simulators = self._locked
         began_s = time.monotonic()
         steps = [simulators.step(actions[simulators.rows(group)], group) for group in range(len(simulators.groups))]
         ended_s = time.monotonic()
@@ -360,7 +332,7 @@ class Collection:
         self._agent.learn(lambda: time.monotonic() < learn_until_s)
 
     def _step_overlapped(self, actions: Array, background: Background[Step]) -> None:
-        simulators = self._unattended
+        simulators = self._unlocked
         for group in range(len(simulators.groups)):
             if group not in background.running:
                 background.begin(group, partial(simulators.step, actions[simulators.rows(group)], group))
@@ -471,7 +443,7 @@ class Credit:
     statistics hold all the others already.
     """
 
-    def __init__(self, earlier: Earlier, replay: ReplayBuffer) -> None:
+    def __init__(self, earlier: StoredTransitions, replay: ReplayBuffer) -> None:
         self._new_sources = [_Source(rows, replay.pin(rows), zlib.crc32(rows.data)) for rows in earlier.prior]
         self._checksums = {source.checksum for source in self._new_sources}
         self._own_rows = earlier.own

@@ -1,9 +1,4 @@
-"""Warns of learning that has stopped. The run would else continue to its end in silence, with exit code 0.
-
-What A2C and PPO share: they alternate between collecting a rollout and learning from it, with one optimiser.
-
-Returns: what the steps of a rollout were worth, of their rewards and of values.
-"""
+"""What A2C and PPO share: the alternation of rollouts and updates, returns, and warnings that learning has stalled."""
 
 from __future__ import annotations
 

@@ -1,11 +1,8 @@
-"""Noise in the space of parameters (Plappert et al. 2018): a rank explores with a policy near its own.
+"""How parameters change: optimisers, their step on a clipped gradient, and noise for exploration.
 
-Optimisers: how the gradient changes the parameters. Each is a class in OPTIMISERS, by its name in the settings.
-
-A step has two forms, which agree to rounding: one pass in C on a CPU, and operations on tensors for a CUDA graph. What
-an optimiser remembers from step to step is in `state` and `steps` alone, so a checkpoint with both loses nothing.
-
-An optimiser's step on the clipped gradient: by kernels on a CPU, and as a CUDA graph on a GPU.
+Each optimiser is a class in OPTIMISERS, under its name in the settings. Its step has two forms, which agree to
+rounding: one pass in C on a CPU, and operations on tensors for a CUDA graph. What it remembers from step to step is in
+`state` and `steps` alone, so a checkpoint with both loses nothing.
 """
 
 from __future__ import annotations
@@ -237,8 +234,8 @@ class Descent:
 def perturbed(data: torch.Tensor, norm: float, stream: Sequence[int]) -> Iterator[torch.Tensor | None]:
     """Move the parameters (n,) by `norm` in a random direction, yield that noise, and move them back afterwards.
 
-    `stream` seeds the direction. What is added to the parameters meanwhile stays, up to rounding. A norm of 0 does
-    nothing.
+    So a rank explores with a policy near its own (Plappert et al. 2018). `stream` seeds the direction. What is added to
+    the parameters meanwhile stays, up to rounding. A norm of 0 does nothing.
     """
     if not norm:
         yield None

@@ -1,15 +1,4 @@
-"""What this PPO adds to the paper's. docs/results/heuristics.md gives the measured effect of each.
-
-`PPOHeuristics` holds the constants that no flag sets, and the functions below apply them. The others are:
-
-- settings, with their values in `config/presets/ppo.toml`;
-- settings that depend on the spaces or the budget, in `train/scaling.py`;
-- shared with A2C or SAC: the scaling of learning rates in `algorithms/schedule.py`, and `policies/reward_centring.py`;
-- the pace of mixes, in `train/mix_pacing.py`.
-
-`benchmarks/learning/suite/ablations/ppo.py` switches each of them off. This module does not import torch.
-
-Proximal policy optimisation (Schulman et al. 2017, arXiv:1707.06347), interleaved with gossip.
+"""Proximal policy optimisation (Schulman et al. 2017, arXiv:1707.06347), interleaved with gossip.
 
 An update takes `epochs` passes over a window of the last T steps, with an optimiser step for each minibatch. Each epoch
 begins by computing the window's advantages with the current critic.
@@ -24,14 +13,9 @@ Without gossip the window is the rollout, and the epochs follow it, so an all-re
 --no-interleave gives classic PPO: the epochs always follow the rollout, and use the values that it has given. This
 saves a large network a forward pass in each epoch. Advantages are then standardised in each minibatch.
 
-PPO's loss (Schulman et al. 2017, arXiv:1707.06347), with a function for each term.
-
-These functions define the loss. For small dense networks on a CPU, `src/learning/dense.c` computes the same much
-faster, and they are not called. **To train with an edit to them, set GALA_MPI_AUTOGRAD=1.**
-`tests/learning/test_references.py` fails while the two differ.
-
-Tensors have one entry for each row of a minibatch. Each term is a mean over the rows: their `weights` are 0 where a
-row is not valid, and sum to about 1.
+`total_loss` defines the loss, with a function for each term. For small dense networks on a CPU, `src/learning/dense.c`
+computes the same much faster, and those functions are not called. **To train with an edit to them, set
+GALA_MPI_AUTOGRAD=1.** `tests/learning/test_references.py` fails while the two differ.
 """
 
 from __future__ import annotations
@@ -346,7 +330,10 @@ class Coefficients(NamedTuple):
 
 
 class Samples(NamedTuple):
-    """A minibatch as the current policy sees it."""
+    """A minibatch as the current policy sees it, with one entry for each row.
+
+    Each term of the loss is a mean over the rows. Their `weights` are 0 where a row is not valid, and sum to about 1.
+    """
 
     log_ratios: torch.Tensor
     """The log-probabilities of the actions now, less those under the policy that acted."""
@@ -420,7 +407,12 @@ LEAST_DEVIATION = 1e-8
 
 @dataclass(frozen=True)
 class PPOHeuristics:
-    """The constants of PPO that no flag sets, each with its reason and the value that switches it off."""
+    """The constants of PPO that no flag sets, each with its reason and the value that switches it off.
+
+    docs/results/heuristics.md gives their measured effects, and those of PPO's other heuristics. These are in its
+    preset, in `train/scaling.py`, `train/mix_pacing.py`, `learning/schedule.py` and
+    `learning/policies/normalisation.py`.
+    """
 
     advantage_scale_rows: int = 512
     """Interleaved PPO divides advantages by their root mean square over about this many rows, or over its window. It

@@ -1,17 +1,7 @@
-"""Brings replayed transitions to the networks' scale, by running statistics that go with the parameters.
-
-Critics learn (Q - centre) / unit. The centre is the mean value, given the mean reward and how often episodes terminate.
-This changes no policy's rank, and makes the units of rewards irrelevant.
-
-The heuristics that all off-policy learners share, each with its reason and the value that switches it off.
-
-docs/results/heuristics.md has their measured effects.
-`benchmarks/learning/suite/ablations/sac.py` switches each of them off.
-
-The replay: raw transitions, each linked to its successor, which become n-step returns as they are drawn.
+"""The replay: raw transitions, each linked to its successor, which become scaled n-step returns as they are drawn.
 
 A *place* is an index into the replay. The *age* of a transition is the number of steps of its episode before it, by
-which `RewardOutliers` tells a usual reward of an episode's start from an outlier.
+which `RewardOutliers` separates a usual reward of an episode's start from an outlier.
 """
 
 from __future__ import annotations
@@ -30,7 +20,10 @@ from gala_mpi.learning.policies.running_statistics import RunningStatistics
 
 @dataclass(frozen=True)
 class ReplayHeuristics:
-    """Choices about the replay, its scales and the pace of learning. They are no settings: users have no flags."""
+    """The heuristics that all off-policy algorithms share, with each reason and the value that switches it off.
+
+    No flag sets them. docs/results/heuristics.md has their measured effects.
+    """
 
     uniform_share: float = 0.2
     """This share of the draws is uniform, so that critics remember early failures. The others favour recent

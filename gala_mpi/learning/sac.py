@@ -1,23 +1,11 @@
-"""The gradients of `losses`: by autograd for any networks, and by a kernel for the built-in ones.
+"""Soft actor-critic (Haarnoja et al. 2018, arXiv:1812.05905): its heuristics, gradient step, losses and networks.
 
-Where our SAC departs from the paper's: each heuristic, its reason, and the value that switches it off.
+The losses have a function for each equation of the paper, and define the algorithm. For the built-in networks
+`src/learning/sac.c` computes the same gradients faster. So an edit to those functions changes training only under
+GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel follows it.
 
-docs/results/heuristics.md has their measured effects, and `off_policy.heuristics` those of the replay.
-`benchmarks/learning/suite/ablations/sac.py` switches each of them off.
-
-A return of several steps has the entropy bonus only at its end.
-
-One gradient step of SAC. `losses` has its equations, and `heuristics` its constants and schedules.
-
-SAC's losses, a function for each equation of Haarnoja et al. (2018), arXiv:1812.05905.
-
-These functions define the algorithm. For the built-in networks `src/learning/sac.c` computes the same gradients faster.
-So an edit to them changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_sac_losses.py` until the kernel
-follows it.
-
-A batch has N transitions, and an action k dimensions. `values` (2, N) are those of both critics.
-
-SAC's actor, its two critics and its temperature. Each network has a body of its own, if it needs one.
+A batch has N transitions, and an action k dimensions. `values` (2, N) are those of both critics. A return of several
+steps has the entropy bonus only at its end.
 """
 
 from __future__ import annotations
@@ -55,7 +43,10 @@ LONGEST_HORIZON = 1000
 
 @dataclass(frozen=True)
 class SACHeuristics:
-    """Choices about SAC's networks, losses and schedules. They are no settings: users have no flags for them."""
+    """Where this SAC departs from the paper's, with each reason and the value that switches it off. No flag sets them.
+
+    docs/results/heuristics.md has their measured effects.
+    """
 
     layer_norms: bool = True
     """A layer norm before each activation bounds the values of unseen actions (Ball et al. 2023, arXiv:2302.02948).
@@ -386,13 +377,14 @@ def make_sac_actor(
         body = [SideBySide(observations.parts, MLP, generator)]
     distribution = SquashedGaussian(actions.count)
     head = perceptron([features, *config.hidden, distribution.width], config.activation, generator)
-    log_std_bias = math.atanh((config.initial_log_std - distribution.CENTRE) / distribution.REACH)
-    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], log_std_bias)
+    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], distribution.output_for(config.initial_log_std))
     return Policy(inputs, body, [head], distribution, critic=False)
 
 
 class Critic(nn.Module):
-    """Estimates the value of an action, given an observation."""
+    """Estimates the value of an action, given an observation. It has its own copy of the actor's body, if
+    there is one.
+    """
 
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()

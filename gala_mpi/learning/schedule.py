@@ -20,16 +20,12 @@ def learning_rate(config: TrainConfig, ranks: float) -> float:
         return learner.learning_rate
     rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
     if learner.learning_rate_scaling == "ranks":
-        rate = learner.learning_rate * math.sqrt(optimisers_per_batch(config, ranks))
+        optimisers = min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
+        rate = learner.learning_rate * math.sqrt(optimisers)
     if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
         # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
         rate *= math.sqrt(ranks)
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
-
-
-def optimisers_per_batch(config: TrainConfig, ranks: float) -> float:
-    """Count the optimisers that share a batch."""
-    return min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
 
 
 def critic_factor(config: TrainConfig, rate: float) -> float:

@@ -1,14 +1,7 @@
-"""--init-from: the model keeps the transitions of the trained run, while they help it to predict this one's.
+"""How well the model has predicted steps before it was fitted to them, and what follows from that.
 
-A model's least squares and units follow from its data, so its networks alone would carry little. But the environment
-may differ. So each step of this run displaces an inherited one, and half of those are dropped whenever a model without
-them has predicted unseen steps better.
-
-How well the model has predicted steps before it was fitted to them, and what follows from that.
-
-Every transition is such a test once, so no data is set aside. Older tests fade.
-
-An open-loop prediction of steps that the model has not seen, for the report.
+Every transition is such a test once, so no data is set aside. The tests choose the model's flexibility and horizon,
+give the report its prediction, and decide how many transitions of --init-from stay.
 """
 
 from __future__ import annotations

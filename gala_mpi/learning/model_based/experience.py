@@ -1,10 +1,6 @@
-"""Replayed transitions in the model's units, with the paths that link them.
+"""Replayed transitions in the model's units, with the paths that link them, and the learner's heuristics.
 
 There are n transitions, D sensors and A actuators, and a window has W numbers.
-
-The model-based learner's heuristics, each with its reason and the value that switches it off.
-
-docs/results/heuristics.md has their effects. Costs are in deviations of the rewards.
 """
 
 from __future__ import annotations
@@ -22,7 +18,10 @@ from gala_mpi.learning.policies.running_statistics import LEAST_CHANGE
 
 @dataclass(frozen=True)
 class ModelHeuristics:
-    """Choices about the model, the imagined rollouts and caution. They are no settings: users have no flags."""
+    """Choices about the model, its rollouts and caution, with each reason and the value that switches it off.
+
+    No flag sets them, and docs/results/heuristics.md has their effects. Costs are in deviations of the rewards.
+    """
 
     flexibilities: tuple[float, ...] = (0.0, 0.5, 1.0)
     """Unseen steps choose among these shares of each network, since a network fits noise too. Off: (1.0,)."""

@@ -1,8 +1,6 @@
-"""The reward's formula in the model, where the environment knows one, and while stored rewards agree with it.
+"""Fits a rank's model to n transitions: the simple parts at once, and the networks step by step.
 
-There are n transitions.
-
-Fits a rank's model to its experience: the simple parts at once, and the networks step by step.
+Where the environment knows the reward's formula, the model uses that for as long as stored rewards agree with it.
 """
 
 from __future__ import annotations

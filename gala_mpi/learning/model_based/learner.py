@@ -1,6 +1,5 @@
-"""Where the policy learns: in as much of a fit as the evidence supports, with the caution that it asks for.
-
-A rank of the model-based learner: when it tests and refits its model, and how it explores.
+"""A rank of the model-based learner: when it tests and refits its model, how it explores, and where its
+policy learns.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
-"""Two engines for the gradients of `losses`: autograd, which is the reference, and the kernels.
+"""The losses of the plant's network, of the reward's network and of the policy inside both, and their gradients.
 
-Each method takes a batch of ROWS rows, writes the gradient of one network, and returns the loss.
-
-The three losses: of the plant's network, of the reward's network, and of the policy inside both.
-
-These functions define the algorithm. `src/learning/imagine.c` computes the same gradients faster, so an edit changes
-training only under GALA_MPI_AUTOGRAD=1, and fails `test_model_based_losses.py` until the kernel follows it.
+The losses' functions define the algorithm. `src/learning/imagine.c` computes the same gradients faster, so an edit
+changes training only under GALA_MPI_AUTOGRAD=1, and fails `test_model_based_losses.py` until the kernel follows it.
 
 A batch has N rows and T steps. There are D sensors and A actuators, and a window has W numbers.
 """
@@ -179,7 +175,10 @@ ROWS = 32
 
 
 class ModelAutograd:
-    """Differentiates the functions of `losses`."""
+    """Differentiates the losses by autograd, which is the reference.
+
+    Each method takes a batch of ROWS rows, writes the gradient of one network, and returns the loss.
+    """
 
     name = "autograd"
 

@@ -1,10 +1,8 @@
-"""The simple part of the reward's model, in the form in which control engineers write their costs.
+"""The simple parts of the model, which are fitted by least squares in float64.
 
-That is a sum of squares and absolute values of *terms*: the next sensors, the actions, their moves, and a few
-differences of two sensors, such as a temperature and its set point. A term's *corner* is where it is 0 in the
-environment's own units. There are n steps and K terms.
-
-Least squares in closed form, for the simple part of the model. All is computed in float64.
+The reward has the form in which control engineers write their costs. That is a sum of squares and absolute values of
+*terms*: the next sensors, the actions, their moves, and a few differences of two sensors, such as a temperature and its
+set point. A term's *corner* is where it is 0 in the environment's own units. There are n steps and K terms.
 """
 
 from __future__ import annotations

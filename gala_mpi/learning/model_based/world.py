@@ -1,8 +1,7 @@
-"""The model: of the plant, and of its reward. Each is a simple function plus a share of a network.
+"""The models of the plant and of its reward, and the actor that learns in them.
 
-All values are in the model's `experience.Units`. There are D sensors and A actuators, and a window has W numbers.
-
-The actor, which ranks average, and the networks of a rank's own model.
+Each model is a simple function plus a share of a network, and belongs to one rank. Only the actor is averaged. All
+values are in the model's `Units`. There are D sensors and A actuators, and a window has W numbers.
 """
 
 from __future__ import annotations
@@ -56,9 +55,8 @@ def make_greedy_actor(
     distribution = SquashedGaussian(actions.count)
     widths = [math.prod(inputs.shape), *config.hidden, distribution.width]
     head = perceptron(widths, ACTIVATIONS[config.activation], generator)
-    log_std_bias = math.atanh((config.initial_log_std - distribution.CENTRE) / distribution.REACH)
     nn.init.zeros_(head[-1].get_parameter("weight")[actions.count :])
-    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], log_std_bias)
+    nn.init.constant_(head[-1].get_parameter("bias")[actions.count :], distribution.output_for(config.initial_log_std))
     return Policy(inputs, [], [head], distribution, critic=False)
 
 

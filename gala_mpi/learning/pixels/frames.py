@@ -1,10 +1,4 @@
-"""Atari frames by running statistics of each pixel, so that what moves stands out from what is always there.
-
-A pixel becomes (x - mean) / deviation, within FARTHEST of 0. The frames of a stack share the statistics. A frame that
-is all black becomes 0: the emulator fills a stack with those at the start of an episode.
-
-The statistics are columns of the `moments` that go with the parameters (see `normalisation`).
-"""
+"""The normalisation of Atari's frames by running statistics of each pixel."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ The heads, the parameters themselves and their gradients stay float32.
 
 On stacks of frames that change little, `sparse` computes the layers below the heads. Each rollout chooses anew.
 
-What a tape cannot serve (`serves`) goes the general way, `recomputation`.
+What a tape cannot serve (`serves`) goes the general way, `Recomputation`.
 """
 
 from __future__ import annotations

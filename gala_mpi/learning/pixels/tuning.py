@@ -1,8 +1,6 @@
-"""glibc's allocator, set to keep the memory that a network on images frees after every minibatch.
+"""Tunes a process for a network on images: the faster number format, and the memory allocator.
 
-By default it returns those blocks to the system, and each of their pages faults again in the next minibatch.
-
-Which number format is faster: that depends on the processor, the network and the batch, so it is measured.
+Which format is faster depends on the processor, the network and the batch, so it is measured.
 """
 
 from __future__ import annotations
@@ -102,7 +100,11 @@ USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
 
 
 def keep_freed_memory() -> None:
-    """Set it for the rest of the process, unless the C library is another or the user has tuned it."""
+    """Have glibc keep the memory that a network on images frees after every minibatch, for the rest of the process.
+
+    By default it returns those blocks to the system, and each of their pages faults again in the next minibatch.
+    Nothing changes if the C library is another, or if the user has tuned it.
+    """
     tuned = "glibc.malloc." in os.environ.get("GLIBC_TUNABLES", "") or any(name in os.environ for name in USER_SETTINGS)
     if tuned or platform.libc_ver()[0] != "glibc":
         return

@@ -1,4 +1,4 @@
-"""Bodies: the layers that make features of a policy's inputs.
+"""The lower parts of a policy: its inputs, the body that makes features of them, and a recurrent core.
 
 Weights are orthogonal, of gain sqrt(2), drawn from `generator`; biases are zero. Convolutions:
 
@@ -7,10 +7,6 @@ Weights are orthogonal, of gain sqrt(2), drawn from `generator`; biases are zero
     small-cnn    16 channels of 3 x 3, then 128 units: for planes of some 10 x 10 (Young and Tian 2019)
     impala       three stages of 16, 32 and 32 channels, of two residual blocks each, then 256 units
                  (Espeholt et al. 2018)
-
-Inputs: what a policy's networks work on, made of observations as simulators give them.
-
-Recurrent cores: what a policy remembers of an episode, between the body and the heads of its networks.
 """
 
 from __future__ import annotations

@@ -144,6 +144,10 @@ class SquashedGaussian(Distribution):
         """Fill `noise` with standard normal numbers."""
         noise.normal_(generator=generator)
 
+    def output_for(self, log_std: float) -> float:
+        """Return the network's output that gives this logarithm of a deviation."""
+        return math.atanh((log_std - self.CENTRE) / self.REACH)
+
     def _log_std(self, outputs: torch.Tensor) -> torch.Tensor:
         return self.CENTRE + self.REACH * outputs[..., self.noise :].tanh()
 

@@ -2,11 +2,8 @@
 
     observations -> inputs -> body -> core, if there is one -> heads -> outputs and value
 
-The heads are orthogonal, of gain 0.01 at the outputs and `initial_value_gain` at the value. `bodies` has the rest.
-
-All that a rank trains, in one flat buffer: the actor, then the networks that only training needs.
-
-A policy that plays and does not learn: it remembers each episode, and has noise of its own.
+The heads are orthogonal, of gain 0.01 at the outputs and `initial_value_gain` at the value. `bodies` has the rest. A
+`Model` holds a policy for training, and a `PolicyRunner` runs a trained one.
 """
 
 from __future__ import annotations

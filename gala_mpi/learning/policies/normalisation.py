@@ -1,24 +1,13 @@
-"""What a policy sees and learns from in place of raw observations and rewards: both by running statistics.
+"""What a policy sees and learns from in place of raw observations and rewards, both by running statistics.
 
-Of an observation each value becomes (x - mean) / deviation; images other than boolean planes stay as is. Rewards are
-divided by the deviation of the discounted return so far, which begins anew with each episode; their mean stays, as it
-says what is worth doing, unless `reward_centring` takes it out. Both kinds of statistics are spared `outliers`.
+Each value of an observation becomes (x - mean) / deviation. Images other than boolean planes stay as they are. Rewards
+are divided by the deviation of the discounted return so far, which begins anew with each episode. Their mean stays, as
+it says what is worth doing, unless `RewardCentring` takes it out. Both kinds of statistics are spared `outliers`.
 
 All statistics of a rank are one array, `moments` (3, n), float64: the count, the mean and M2, the sum of squared
 distances to the mean, of n values. They belong to the weights that were learned with them. So an exchange takes that
-array along with the parameters, and merges it by the same weights, in place (`gossip.moments`). Nothing that follows
-from it is kept here. Its last columns may be those of `frames`, then those of `centring`.
-
-The normalisation of observations within a trained policy, by statistics that no longer change.
-
---centre-rewards: the critic learns how values differ from their mean, and not the mean itself.
-
-Subtracting the mean reward changes the problem if the policy decides when episodes end. So a constant b is taken
-from every *value* instead: a reward loses (1 - gamma) b, or all of b if its step terminates the episode. This is
-shaping with a constant potential, which leaves all advantages as they are. b makes the mean of the new rewards zero.
-
-While all episodes have terminated at one length, the policy does not decide it. The last reward of an episode then
-loses the mean of such rewards, and the others theirs. To a critic that cannot see the time, b would be noise.
+array along with the parameters, and merges it by the same weights, in place. Nothing that follows from it is kept here.
+Its last columns may be those of Atari's pixels, and then the algorithm's own.
 """
 
 from __future__ import annotations
@@ -413,7 +402,7 @@ class CentringHeuristics:
     """
 
     centres_fixed_lengths: bool = True
-    """Episodes that all terminate at one length have the centring of their own that is described above. Off: False."""
+    """Episodes that all terminate at one length get the centring that `RewardCentring` describes. Off: False."""
     novelty: float = 0.04
     """While all rewards are equal, the policy would follow the critic's noise. Instead an observation earns this scaled
     reward for each standard deviation that it lies further from the mean. Off: 0.
@@ -446,9 +435,18 @@ def fits(rewards: Array, count: float, mean: float, squares: float) -> bool:
 
 
 class RewardCentring:
-    """Keeps statistics in `moments` (3, 4), which an exchange may change too.
+    """Implements --centre-rewards: the critic learns how values differ from their mean, and not the mean itself.
 
-    They are of each step's reward and termination, and of each episode's length and last reward.
+    Subtracting the mean reward changes the problem if the policy decides when episodes end. So a constant b is taken
+    from every *value* instead: a reward loses (1 - gamma) b, or all of b if its step terminates the episode. This is
+    shaping with a constant potential, which leaves all advantages as they are. b makes the mean of the new rewards
+    zero.
+
+    While all episodes have terminated at one length, the policy does not decide it. The last reward of an episode then
+    loses the mean of such rewards, and the others theirs. To a critic that cannot see the time, b would be noise.
+
+    `moments` (3, 4) are the statistics of each step's reward and termination, and of each episode's length and last
+    reward. An exchange may change them too.
     """
 
     def __init__(self, moments: npt.NDArray[np.float64], gamma: float, simulators: int) -> None:

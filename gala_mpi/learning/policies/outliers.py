@@ -3,15 +3,6 @@
 A flow solver gives such values after an impulsive start, and before it diverges. Counted in full, one of them shrinks
 all usual values to nothing. Each rank judges its own rows before they enter the statistics that ranks merge. What a run
 records and stores stays as the environment gave it.
-
-Tells rare, huge values from usual ones, by quantiles of a sample of all rows so far.
-
-This is Tukey's fence, far wider than his. The usual range of a column reaches from its 10 % to its 90 % quantile, and a
-value more than some widths of that range beyond it is an outlier. So whatever makes up a tenth of a rank's history is
-usual, however large. A column without a range, such as a constant, has no outliers.
-
-In the opening of a run the range may still shrink: all simulators start together, so their first steps are no fair
-sample. Afterwards it only grows, as a good controller makes rare what it must still be able to see.
 """
 
 from __future__ import annotations
@@ -295,7 +286,7 @@ class Warnings:
             others = f" (likewise {', '.join(names[1:])}{more})" if len(names) > 1 else ""
             log.warning(
                 "%s has outliers: %.6g, where it is usually from %.6g to %.6g%s. Normalisation leaves them out, and "
-                "the policy cannot tell their size; if that matters, compress them in a --wrapper, as by arcsinh",
+                "the policy cannot see their size; if that matters, compress them in a --wrapper, as by arcsinh",
                 *(names[0], value, low, high, others),
             )
 

@@ -1,10 +1,4 @@
-"""The count, the mean and M2, the sum of squared distances to the mean, of values over all rows so far.
-
-Keeps normalisation from amplifying rounding errors into a signal.
-
-An input that is scaled by the deviation of its rounding errors saturates at the least real noise, as of a sensor. Both
-remedies act on the statistics during training, so a trained policy needs to know nothing of them.
-"""
+"""Running means and variances, and the guards that keep them from amplifying rounding errors into a signal."""
 
 from __future__ import annotations
 
@@ -36,7 +30,10 @@ def for_kernels(rows: Array) -> Array:
 
 
 class RunningStatistics:
-    """Count, mean and M2 of n values over all rows so far, in `moments` (3, n), which others may change as well."""
+    """The count, the mean and M2, the sum of squared distances to the mean, of n values over all rows so far.
+
+    They lie in `moments` (3, n), which an exchange may change as well.
+    """
 
     def __init__(self, moments: npt.NDArray[np.float64], floor: str = "absolute") -> None:
         self._moments = moments

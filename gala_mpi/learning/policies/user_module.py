@@ -1,10 +1,4 @@
-"""A user's own body of a policy: any nn.Module that a function of theirs makes.
-
-Whether a user's network is a function of one observation and its registered parameters alone.
-
-Rollouts, updates, evaluation and exported files use different batches, so any other network gives each of them a
-different policy.
-"""
+"""A user's own body of a policy, which is any nn.Module that a function of theirs makes, and the checks of it."""
 
 from __future__ import annotations
 

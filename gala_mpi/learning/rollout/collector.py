@@ -16,7 +16,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.devices import OnCpu, OnGpu, Staging
+from gala_mpi.learning.rollout.devices import OnCpu, OnGpu
 from gala_mpi.learning.rollout.engines import Choices, Engine, Fused, Kernels, Recomputation
 from gala_mpi.learning.rollout.steps import (
     LARGEST_BYTES,
@@ -127,7 +127,7 @@ class Collector:
         # On a CPU these are the very same memory.
         self._columns = {name: self._upload(column.reshape(steps, -1)) for name, column in self._on_host.items()}
         if self._device.type == "cpu":
-            self._staging: Staging = OnCpu(self._chosen)
+            self._staging: OnCpu | OnGpu = OnCpu(self._chosen)
         else:
             self._staging = OnGpu(self._chosen, graphs=self.passes.graphs)
         self._rollouts = 0

@@ -1,18 +1,14 @@
-"""Between simulators and the policy's device: observations go up, passes are made there, and actions come down.
+"""A rollout's work on its device: the copies between simulators and a GPU, and CUDA graphs.
 
-On a CPU all is done when a call returns. A GPU works on by itself, so the simulators of one group can step while it
-chooses the actions of another. What is given to it is done in that order.
-
-Work on a GPU that is the same each time, launched at once instead of kernel by kernel.
-
-The kernels of an actor-learner are many and small: to launch one takes longer than to run it.
+The kernels of an actor-learner are many and small, and launching one takes longer than running it. A graph launches
+them all at once.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 
@@ -55,47 +51,36 @@ class CudaGraph(Generic[T]):
         return self._result
 
 
-class Staging(Protocol):
-    """Moves observations up to the policy's device, has its passes made there, and moves actions down.
-
-    On a CPU all is done when a call returns. A GPU works on by itself, in the order of the calls, so the simulators of
-    one group can step while it chooses the actions of another. `actions` has rows (n, k) for each turn of a rollout.
-    """
-
-    def up(self, observations: Array, group: int) -> torch.Tensor:
-        """Return the observations (n, ...) of a group on the device, where they always lie in the same place."""
-
-    def work(self, turn: int, choose: Callable[[], object]) -> None:
-        """Call `choose`, which writes the actions of a turn, or what follows the last. It is the same in each
-        rollout.
-        """
-
-    def down(self, turn: int) -> Array:
-        """Return the actions (n, k) of a turn for the simulators, without waiting for any later work."""
-
-
 class OnCpu:
-    """The `Staging` of a CPU, which copies nothing."""
+    """Hands observations to a policy on the CPU, and its actions to the simulators, without a copy.
+
+    `actions` has rows (n, k) for each turn of a rollout. All is done when a call returns.
+    """
 
     def __init__(self, actions: torch.Tensor) -> None:
         self._actions = actions.numpy()
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
-        """Return the observations as a tensor over the same memory."""
+        """Return the observations (n, ...) of a group as a tensor."""
         return torch.from_numpy(observations)
 
     def work(self, turn: int, choose: Callable[[], object]) -> None:
-        """Choose the actions at once."""
+        """Call `choose`, which writes the actions of a turn, or does what follows the last."""
         choose()
 
     def down(self, turn: int) -> Array:
-        """Return a view of the turn's actions."""
+        """Return the actions (n, k) of a turn."""
         actions: Array = self._actions[turn]
         return actions
 
 
 class OnGpu:
-    """The `Staging` of a GPU. With `graphs` the work of each turn is captured as a CUDA graph when it is first done."""
+    """Moves observations up to a GPU, has a policy's passes made there, and moves actions down, with `OnCpu`'s calls.
+
+    A GPU works on by itself, in the order of the calls, so the simulators of one group can step while it chooses the
+    actions of another. With `graphs` the work of each turn is captured as a CUDA graph when it is first done, so it
+    must be the same in each rollout.
+    """
 
     def __init__(self, actions: torch.Tensor, *, graphs: bool) -> None:
         self._actions = actions
@@ -109,7 +94,7 @@ class OnGpu:
         self._pool = torch.cuda.graph_pool_handle() if graphs else None
 
     def up(self, observations: Array, group: int) -> torch.Tensor:
-        """Begin to copy the observations to the device, and return their place there."""
+        """Begin to copy the observations to the device, and return their place there, which is always the same."""
         array = torch.from_numpy(observations)
         if group not in self._places:
             self._places[group] = torch.empty_like(array, pin_memory=True), torch.empty_like(array, device=self._device)
@@ -128,6 +113,6 @@ class OnGpu:
             self._events[turn].record()
 
     def down(self, turn: int) -> Array:
-        """Wait for the turn's actions, and return them."""
+        """Wait for the turn's actions, but for no later work, and return them."""
         self._events[turn].synchronize()
         return self._landed[turn].numpy()

@@ -1,23 +1,8 @@
-"""The fused path of the built-in dense policy on a CPU: acting, or loss and backward pass, in one call of a C kernel.
+"""The engines that make a policy's passes over a rollout of T steps of N simulators, and differentiate a loss of them.
 
-On small networks torch spends far longer dispatching operations than computing them. Autograd remains the general path
-and the reference of the tests.
-
-The interface of the gradient engines: `recomputation` (autograd), the `tape` with its sparse body, and `fused`.
-
-An engine makes a policy's passes over a rollout of T steps of N simulators, and differentiates a loss of them. The
-observations of a step may come in several groups, one *turn* of n rows each.
-
-No clock chooses among them, so runs stay reproducible.
-
-Recomputation: the general way to a rollout's gradients, for any policy and at any parameters.
-
-Observations of a rollout are kept, and the policy sees them again for the loss, with a graph by autograd: once for A2C,
-in minibatches and several times for PPO. For A2C on chains of layers the `tape` gives the same without a second pass.
-
-A policy with a core goes through the rollout again step by step, from the state that each episode had when the rollout
-began. `_states[t]` is what it remembers before the observations of turn t: written by the pass before, and by `restart`
-where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph, does no harm.
+`Recomputation` serves any policy by autograd, and `Fused` small dense ones by C kernels. For A2C on chains of layers,
+`pixels.tape` needs no second pass. No clock chooses among them, so runs stay reproducible. The observations of a step
+may come in several groups, one *turn* of n rows each.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Rollouts in checkpoints, so that a resume keeps the simulator steps that were paid for.
+"""The steps that a collector gives to an algorithm, as a rollout or as a window, and their form in checkpoints.
 
-A rollout, as a collector gives it to an algorithm.
-
-Consecutive steps of a rank's simulators, which may span rollouts: the sliding window of interleaved PPO.
+A checkpoint holds an unfinished rollout, so that a resume keeps the simulator steps that were paid for.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from known_rewards import CORRECTED, LIMITED, fit_after, settings_for
 from model_based_learners import drift, fitted, single_steps, started, tracking, train
 from toy_plant import task_fixture  # noqa: F401
 
-from gala_mpi.learning.algorithm import Earlier
+from gala_mpi.learning.algorithm import StoredTransitions
 
 
 def test_a_sensor_that_has_never_moved_stays_still_in_the_model():
@@ -36,5 +36,5 @@ def test_the_model_is_tested_on_the_first_own_steps_whatever_came_before():
     train(source, 100)
     rows = np.tile(source.replay.newest(100)[0], 10)
     algorithm, _ = started(replay_ratio=0.1)
-    algorithm.refill(lambda: Earlier([rows], rows[:0], 0, 0))
+    algorithm.refill(lambda: StoredTransitions([rows], rows[:0], 0, 0))
     assert "sensor_error" in train(algorithm, 40)[-1].metrics

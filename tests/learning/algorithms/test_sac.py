@@ -14,7 +14,7 @@ from sac_learners import configured, started
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.envs.steps import transition_type
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.algorithm import Earlier, Loop, Saved
+from gala_mpi.learning.algorithm import Loop, Saved, StoredTransitions
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.replay import FEW_NEW_ROWS, ReplayBuffer
 from gala_mpi.learning.sac import HEURISTICS, SAC, caution
@@ -115,9 +115,9 @@ def test_a_resume_learns_and_counts_only_what_is_new(rewards, new):
         return found
 
     (first, _, simulators), (second, *_) = started(), started()
-    first.refill(lambda: Earlier([rows(30, 1)], rows(0, 0), 0, 0))
+    first.refill(lambda: StoredTransitions([rows(30, 1)], rows(0, 0), 0, 0))
     assert first.advance(0.0, measure=False).steps == 0 and not first.behind
-    second.refill(lambda: Earlier([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
+    second.refill(lambda: StoredTransitions([rows(30, one) for one in rewards], rows(20, 0), 20, 5))
     second.restore(Saved(1, first.state(), {}, True, True))
     second.advance(0.0, measure=False)
     assert second.growing_bytes > (20 + 30 * len(rewards)) * rows(0, 0).itemsize

@@ -1,1 +1,0 @@
-"""A2C and PPO, with their optimisers, returns and schedules."""

@@ -1,1 +1,0 @@
-"""What off-policy algorithms share."""

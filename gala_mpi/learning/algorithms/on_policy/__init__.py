@@ -1,1 +1,0 @@
-"""What actor-critics share that learn from fresh rollouts."""

@@ -1,1 +1,0 @@
-"""Proximal policy optimisation, classic and interleaved."""
