@@ -201,7 +201,8 @@ def _choose_conditions(options: ProtocolOptions, environment: EnvironmentConfig)
     if options.run is None or (len(conditions) == 1 and not options.condition):
         return conditions
     trained = trained_config(options.run, RUN).environment
-    return [replace(one, unseen=not kind.was_trained_in(one, options.run, trained)) for one in conditions]
+    stored = kind.stored_in(options.run)
+    return [replace(one, unseen=not stored.had_condition(one, trained)) for one in conditions]
 
 
 def _is_current(loaded: Learned, run: Path, config: TrainConfig) -> bool:

@@ -99,7 +99,7 @@ def configuration(
 def _with_own_limit(environment: EnvironmentConfig) -> EnvironmentConfig:
     """Add the initial action that the environment declares. Raises ConfigError if it has another rate limit."""
     trained = environment.max_action_change
-    declared = find_kind(replace(environment, max_action_change=(), initial_action=())).limit_settings()
+    declared = find_kind(replace(environment, max_action_change=(), initial_action=())).derive_settings(environment.env)
     if declared and not trained:
         hint = "leave it out there, or train a policy under it"
         raise ConfigError.because("env", f"{environment.env} has a rate limit, but the run was trained without; {hint}")
@@ -107,7 +107,7 @@ def _with_own_limit(environment: EnvironmentConfig) -> EnvironmentConfig:
         allowed = f"{environment.env} allows changes of {format_changes(changes)} in a period"
         cause = f"{allowed}, but the run was trained with {format_changes(trained)}"
         raise ConfigError.because("env", f"{cause}; restore its [max_rates], or train a policy under the new ones")
-    return replace(environment, **find_kind(environment).limit_settings())
+    return replace(environment, **find_kind(environment).derive_settings(environment.env))
 
 
 def _stands_for(given: str, stored: str) -> bool:
