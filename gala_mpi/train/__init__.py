@@ -1,5 +1,6 @@
-"""Training. `train` and the command both run a `launch`: it builds a `Trainer`, runs the `loop`, and ends in
-`shutdown`.
+"""Training.
+
+`train` and the command both run a `launch`: it builds a `Trainer`, runs the `loop`, and ends in `shutdown`.
 
 `gala_mpi.train` names both this package and the function. An import of any of the package's modules would replace a
 function of that name, so the package itself can be called.

@@ -1,7 +1,4 @@
-"""Opens what records a rank: its metrics file with its attributes, and the gauges of its machine.
-
-Builds a rank's trainer: the order in which its parts are made, from the settings to the first update.
-"""
+"""Builds a rank's trainer: the order in which its parts are made, from the settings to the first update."""
 
 from __future__ import annotations
 
@@ -69,7 +66,7 @@ from gala_mpi.train.signals import StopRequest
 from gala_mpi.train.simulators import OpenedSimulators, open_simulators, store_description, warn_of_spaces
 from gala_mpi.train.stop_rule import StopRule, UpdateMonitor
 from gala_mpi.train.stored_transitions import TransitionLoader, disk_lines
-from gala_mpi.train.trainer import CheckpointSchedule, Trainer
+from gala_mpi.train.trainer import Trainer
 from gala_mpi.train.verdict import ReturnStages
 from gala_mpi.units import spans
 
@@ -161,7 +158,7 @@ def build_trainer(
         metrics=trainer.recorder.metrics,
         lock=trainer.lock,
         stopwatch=trainer.stopwatch,
-        save=trainer.checkpoints.save,
+        save=trainer.save,
     )
     trainer.callbacks.connect(state, callbacks)
     return trainer
@@ -243,7 +240,11 @@ def _build_around(
         rate=lambda: rate_of_share(config, comm.size, counted_ranks, exchange.share, group_size),
         peers=peers,
         loop=UpdateMonitor(
-            position=position, stop_rule=stop_rule, deadlines=deadlines, stopwatch=stopwatch, poller=poller
+            position=position,
+            stop_rule=stop_rule,
+            step_limit=deadlines.simulators("a step of a rollout"),
+            stopwatch=stopwatch,
+            poller=poller,
         ),
         stopwatch=stopwatch,
         unattended=simulators,
@@ -331,18 +332,6 @@ def _build_around(
         deadlines=deadlines,
         stopwatch=stopwatch,
     )
-    checkpoints = CheckpointSchedule(
-        config,
-        info,
-        checkpointer=checkpointer,
-        algorithm=algorithm,
-        recorder=recorder,
-        position=position,
-        lock=lock,
-        deadlines=deadlines,
-        stopwatch=stopwatch,
-        callbacks=callbacks,
-    )
 
     trainer = Trainer(
         config=config,
@@ -357,10 +346,9 @@ def _build_around(
         stop_rule=stop_rule,
         recorder=recorder,
         checkpointer=checkpointer,
-        checkpoints=checkpoints,
         callbacks=callbacks,
         stages=ReturnStages(
-            config, start, simulators=simulators.count, stop_rule=stop_rule, checkpointer=checkpointer, lock=lock
+            config, position, simulators=simulators.count, stop_rule=stop_rule, checkpointer=checkpointer, lock=lock
         ),
         gauges=gauges,
         lock=lock,

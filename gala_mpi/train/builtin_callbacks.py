@@ -1,13 +1,13 @@
-"""The callbacks that settings ask for: progress, TensorBoard, gradient sketches, a return threshold."""
+"""The built-in callbacks, such as the line of progress, TensorBoard and --stop-at-return."""
 
 from __future__ import annotations
 
 import math
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
@@ -63,7 +63,7 @@ def builtin_callbacks(trainer: Trainer, *, verbose: bool) -> Iterator[Callback]:
         yield Forecast(trainer.position, trainer.simulators.count)
         yield SlowStepsHint(trainer.simulators, trainer.lock.step_s)
     if config.record.tensorboard:
-        yield TensorBoard(run_table, trainer.deadlines, trainer.recorder.metrics)
+        yield Display(run_table, trainer.deadlines, partial(_open_curves, trainer.recorder.metrics))
     if config.record.sketch_gradients:
         yield GradientSketches(trainer.recorder.metrics)
     if config.run.stop_at_return is not None:
@@ -94,40 +94,45 @@ class OutlierWarnings(Callback):
         self.warnings.finish()
 
 
-class _Display(Callback, ABC):
-    """Shows the whole run on the logging rank, which may change in the middle of it."""
+class Display(Callback):
+    """Shows the whole run in the view that `open_view` makes, on the logging rank, which may change midway."""
 
-    def __init__(self, run_table: RunTable, deadlines: RankDeadlines) -> None:
+    def __init__(
+        self,
+        run_table: RunTable,
+        deadlines: RankDeadlines,
+        open_view: Callable[[TrainingState], ProgressLine | TensorBoardCurves],
+    ) -> None:
         self._run_table = run_table
         self._deadlines = deadlines
+        self._open_view = open_view
         self._view: ProgressLine | TensorBoardCurves | None = None
 
-    @abstractmethod
-    def _open(self, state: TrainingState) -> ProgressLine | TensorBoardCurves: ...
-
     def on_start(self, state: TrainingState) -> None:
-        # What it needs is loaded before the first update, not in it.
+        """Open the view, so that its imports come before the first update."""
         self.on_poll(state)
 
     def on_poll(self, state: TrainingState) -> None:
+        """Update the view, if that is due."""
         if self._run_table.logging_rank != state.rank:
             return
-        self._view = self._view or self._open(state)
+        self._view = self._view or self._open_view(state)
         if self._view.due():
             with self._deadlines.files():
                 self._view.show(self._run_table.overview())
 
     def close(self) -> None:
+        """Close the view."""
         if self._view is not None:
             with self._deadlines.files():
                 self._view.close(self._run_table.overview())
 
 
-class ProgressDisplay(_Display):
+class ProgressDisplay(Display):
     """Prints the line of progress of a run whose ranks each have the given number of `simulators`."""
 
     def __init__(self, run_table: RunTable, deadlines: RankDeadlines, position: Position, simulators: int) -> None:
-        super().__init__(run_table, deadlines)
+        super().__init__(run_table, deadlines, self._open)
         self._position = position
         self._simulators = simulators
         self._first_reward = math.nan
@@ -157,18 +162,11 @@ class ProgressDisplay(_Display):
         return f"reward per step {self._reward():.4g} (at first {self._first_reward:.4g})"
 
 
-class TensorBoard(_Display):
-    """Writes the curves of --tensorboard."""
+def _open_curves(metrics: Metrics, state: TrainingState) -> TensorBoardCurves:
+    from gala_mpi.train.tensorboard_curves import TensorBoardCurves
 
-    def __init__(self, run_table: RunTable, deadlines: RankDeadlines, metrics: Metrics) -> None:
-        super().__init__(run_table, deadlines)
-        self._metrics = metrics
-
-    def _open(self, state: TrainingState) -> TensorBoardCurves:
-        from gala_mpi.train.tensorboard_curves import TensorBoardCurves
-
-        folder = state.folder / "tensorboard" / "live"
-        return TensorBoardCurves(folder, state.config.record.progress_every_s, state.total_steps, self._metrics)
+    folder = state.folder / "tensorboard" / "live"
+    return TensorBoardCurves(folder, state.config.record.progress_every_s, state.total_steps, metrics)
 
 
 class Forecast(Callback):

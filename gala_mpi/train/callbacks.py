@@ -1,7 +1,4 @@
-"""Callbacks: code that runs at the events of a rank's training. The built-in ones use the same events.
-
-What a callback sees of a run, and what it may do to it.
-"""
+"""Callbacks: code that runs at the events of a rank's training, and the view of the run that it gets."""
 
 from __future__ import annotations
 

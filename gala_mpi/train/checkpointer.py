@@ -45,6 +45,7 @@ from gala_mpi.runs.resume import Resumption
 from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.runs.stored_settings import environment_key, evaluates, task_key
 from gala_mpi.timing import Stopwatch
+from gala_mpi.train.rank_state import Position
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.exchange import Exchange
@@ -181,8 +182,9 @@ class Checkpointer:
     def save(
         self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None, *, milestone: bool = True
     ) -> Path | None:
-        """Write a checkpoint, and return its path. A failure is a warning, returns None, and is retried after the
-        interval.
+        """Write a checkpoint, and return its path.
+
+        A failure is a warning, returns None, and is retried after the interval.
 
         Args:
             update: The number of this rank's whole updates.
@@ -220,17 +222,11 @@ class Checkpointer:
         self._best_return = facts.best_return
         return path
 
-    def snapshot(self, update: int, agent_steps: int, time_s: float, noise: torch.Tensor | None = None) -> Checkpoint:
-        """Make a checkpoint in memory, which further training does not change.
-
-        Args:
-            update: The number of this rank's whole updates.
-            agent_steps: Their steps.
-            time_s: The seconds of training.
-            noise: What --parameter-noise has added to the parameters, which is left out.
-        """
-        tensors = {name: np.array(tensor) for name, tensor in self._tensors(noise).items()}
-        return Checkpoint(self._facts(update, agent_steps, time_s, self._best_return), tensors, self._folder.path)
+    def snapshot(self, position: Position) -> Checkpoint:
+        """Make a checkpoint in memory, which further training does not change."""
+        tensors = {name: np.array(tensor) for name, tensor in self._tensors(position.noise).items()}
+        facts = self._facts(position.update, position.agent_steps, position.now_s(), self._best_return)
+        return Checkpoint(facts, tensors, self._folder.path)
 
     def keep_if_best(self, snapshot: Checkpoint, mean_return: float) -> None:
         """Write a snapshot as the best checkpoint, unless an earlier evaluation was better. A failure is a warning."""
@@ -326,9 +322,7 @@ def restore_moments(moments: Moments, resumption: Resumption) -> None:
 def named_tensors(
     flat: FlatParameters, algorithm: Algorithm, noise: torch.Tensor | None = None
 ) -> dict[str, torch.Tensor]:
-    """Return views of the parameters, less any `noise`, and of each optimiser's state, by their names in a
-    checkpoint.
-    """
+    """Return views of the parameters, less any `noise`, and of the optimisers' state, by their stored names."""
     views = flat.by_name(flat.data if noise is None else flat.data - noise)
     tensors = {PARAMETERS + name: view for name, view in views.items()}
     for whose, optimiser in algorithm.optimisers.items():

@@ -1,12 +1,8 @@
-"""Where evaluations during training are played: in the rank itself, or in a child process.
+"""Runs the episodes of --eval-every on new simulators, in the rank itself or in a child process without MPI.
 
 A rank that paused to evaluate would hold up an all-reduce, and under gossip send an outdated policy afterwards. So only
 a rank alone does that, which keeps its run reproducible, and one whose simulators cannot leave its process. A thread
 would share the GIL and the global random generators with training.
-
-Evaluates the policy in a snapshot of training, in whichever process is to run. It uses no MPI.
-
-Runs the evaluations of --eval-every in a child process, which uses no MPI.
 """
 
 from __future__ import annotations
@@ -19,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import cloudpickle
 import gymnasium
@@ -48,6 +44,10 @@ from gala_mpi.user_code import PROVIDED, SimulatorError, note_progress, one_line
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+# A poll of the child costs about 10 microseconds, which short updates do not pay each time.
+POLL_CHILD_EVERY_S = 0.01
+log = logging.getLogger(__name__)
 
 
 def make_policy(config: TrainConfig, tensors: Tensors, simulators: Simulators) -> Policy:
@@ -148,10 +148,6 @@ def _training_cases(config: TrainConfig) -> list[Case]:
     return [Case(environment, episodes, label) for label, environment in by_label.items()]
 
 
-# A poll of the child costs about 10 microseconds, which short updates do not pay each time.
-POLL_CHILD_EVERY_S = 0.01
-
-
 class ChildRunner:
     """Has a `SnapshotEvaluator` in a child process, and takes the same arguments.
 
@@ -236,20 +232,52 @@ class EvaluationServer:
             self._evaluator.close()
 
 
-log = logging.getLogger(__name__)
+class _CancelledError(Exception):
+    """The run is to stop."""
 
 
-class EpisodeRunner(Protocol):
-    """Runs the episodes of one policy at a time on new simulators."""
+class InlineRunner:
+    """Runs the episodes in the rank when asked for the result, without changing training's random numbers."""
+
+    def __init__(self, make_evaluator: Callable[[], SnapshotEvaluator], deadlines: RankDeadlines) -> None:
+        self._limit = deadlines.simulators("a step of an evaluation")
+        self._tensors: Tensors = {}
+        with kept_generators():
+            self._evaluator = make_evaluator()
+        if reason := self._evaluator.simulators.no_worker:
+            log.warning(
+                "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "
+                "model allows only one instance, move an environment that your script defines into a module, or "
+                "leave --eval-every out and run gala-mpi eval instead",
+                reason,
+            )
 
     def submit(self, tensors: Tensors) -> None:
-        """Take the tensors of a checkpoint."""
+        """Keep the tensors of a checkpoint for `result`."""
+        self._tensors = tensors
 
     def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[EvaluatedEpisode] | None:
-        """Return the episodes, or None if they are unfinished or were `cancelled`. Raises what the simulators raise."""
+        """Run the episodes now, and return them, or None if they were `cancelled`."""
+
+        def before_step() -> None:
+            if cancelled():
+                raise _CancelledError
+
+        try:
+            with self._limit, kept_generators():
+                return self._evaluator.run(self._tensors, before_step)
+        except _CancelledError:
+            return None
+        finally:
+            take_process_back()
 
     def close(self) -> None:
         """Free the simulators."""
+        with self._limit:
+            self._evaluator.close()
+
+
+EpisodeRunner = ChildRunner | InlineRunner
 
 
 def evaluating_ranks(config: TrainConfig, ranks: int) -> int:
@@ -298,50 +326,3 @@ def make_runner(
         )
     undo.callback(runner.close)
     return runner
-
-
-class _CancelledError(Exception):
-    """The run is to stop."""
-
-
-class InlineRunner:
-    """Runs the episodes in the rank, when asked for the result. Training draws the same random numbers as
-    without it.
-    """
-
-    def __init__(self, make_evaluator: Callable[[], SnapshotEvaluator], deadlines: RankDeadlines) -> None:
-        self._limit = deadlines.simulators("a step of an evaluation")
-        self._tensors: Tensors = {}
-        with kept_generators():
-            self._evaluator = make_evaluator()
-        if reason := self._evaluator.simulators.no_worker:
-            log.warning(
-                "--eval-every puts a second simulator into this process, as a worker cannot hold it (%s); if the "
-                "model allows only one instance, move an environment that your script defines into a module, or "
-                "leave --eval-every out and run gala-mpi eval instead",
-                reason,
-            )
-
-    def submit(self, tensors: Tensors) -> None:
-        """Keep the tensors of a checkpoint for `result`."""
-        self._tensors = tensors
-
-    def result(self, cancelled: Callable[[], bool], *, wait: bool) -> list[EvaluatedEpisode] | None:
-        """Run the episodes now, and return them, or None if they were `cancelled`."""
-
-        def before_step() -> None:
-            if cancelled():
-                raise _CancelledError
-
-        try:
-            with self._limit, kept_generators():
-                return self._evaluator.run(self._tensors, before_step)
-        except _CancelledError:
-            return None
-        finally:
-            take_process_back()
-
-    def close(self) -> None:
-        """Free the simulators."""
-        with self._limit:
-            self._evaluator.close()

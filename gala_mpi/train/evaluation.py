@@ -1,11 +1,4 @@
-"""--eval-simulators own: the ranks share the episodes of each evaluation, and pool the returns.
-
-All ranks copy their policies when they see the run pass the same count of steps. Each plays its share with its own
-copy, as soon as its episode of training has ended. The returns reach all ranks by a stream, which nobody waits for
-during training. The logging rank records them, and its copy stands for all, which gossip keeps close together.
-
---eval-every: when the policy is evaluated during training, and what becomes of the episodes.
-"""
+"""--eval-every: when the policy is evaluated during training, and what becomes of the episodes."""
 
 from __future__ import annotations
 
@@ -31,6 +24,10 @@ from gala_mpi.train.process_state import kept_generators, take_process_back
 from gala_mpi.train.result import Score
 from gala_mpi.train.trainer import Trainer
 
+# This many unfinished evaluations get a warning, since each holds a checkpoint in memory.
+MANY_UNFINISHED = 10
+# Keeps the seeds of evaluations apart from the run's other streams.
+STREAM = 0xE7A1
 log = logging.getLogger(__name__)
 
 
@@ -71,9 +68,7 @@ class PeriodicEvaluation(Callback, ABC):
 
     def _begin(self, number: int, state: TrainingState) -> None:
         with self._lock.held():
-            snapshot = self._trainer.checkpointer.snapshot(
-                state.update, state.agent_steps, state.time_s, self._position.noise
-            )
+            snapshot = self._trainer.checkpointer.snapshot(self._position)
         self._pending[number] = state.total_steps, snapshot
         self._submit(number, snapshot.tensors)
 
@@ -167,14 +162,14 @@ class EvaluationOnNewSimulators(PeriodicEvaluation):
             return self._trainer.stop_rule.requested()
 
 
-# This many unfinished evaluations get a warning, since each holds a checkpoint in memory.
-MANY_UNFINISHED = 10
-# Keeps the seeds of evaluations apart from the run's other streams.
-STREAM = 0xE7A1
-
-
 class EvaluationOnOwnSimulators(PeriodicEvaluation):
-    """Evaluation n is due after n intervals of the budget. The last one is of the final policies."""
+    """Has the ranks share the episodes of each evaluation, and pool the returns.
+
+    Evaluation n is due after n intervals of the budget, and the last one is of the final policies. All ranks copy their
+    policies when they see the run pass that count of steps. Each runs its share with its own copy, as soon as its
+    episode of training has ended. The returns reach all ranks by a stream, which nobody waits for during training. The
+    logging rank records them, and its copy stands for all, which gossip keeps close together.
+    """
 
     def __init__(self, trainer: Trainer, simulator: OwnSimulator) -> None:
         super().__init__(trainer)

@@ -120,9 +120,9 @@ class Heartbeat:
         urgent = stops and not self._saved_for_stop
         self._saved_for_stop = stops
         ends_soon = self._position.learning and age_s < FINISH_WITHIN_S
-        due = trainer.checkpoints.due and not ends_soon
-        if trainer.checkpoints.behind and (urgent or due):
-            trainer.checkpoints.save(periodic=not urgent)
+        due = trainer.checkpointer.due(now_s) and not ends_soon
+        if trainer.has_unsaved_work and (urgent or due):
+            trainer.save(periodic=not urgent)
         # A rank that waits for others is between two steps of its update, or before its mix.
         if not self._position.learning:
             trainer.recorder.sketch_if_due()

@@ -73,8 +73,9 @@ class Launch:
     _warnings: WarningLog = field(default_factory=WarningLog, init=False)
 
     def run(self, comm: Intracomm, watchdog: Watchdog) -> int:
-        """Train, and return the exit code. Collective. Raises UsageError or RankFailureError on all ranks
-        that learn.
+        """Train, and return the exit code. Collective.
+
+        Raises UsageError or RankFailureError on all ranks that learn.
         """
         with self._warnings:
             code = self._run(comm, watchdog)

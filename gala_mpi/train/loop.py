@@ -13,17 +13,16 @@ def run_loop(trainer: Trainer) -> None:
     algorithm = trainer.algorithm
     peers = trainer.peers
     recorder = trainer.recorder
-    checkpoints = trainer.checkpoints
     callbacks = trainer.callbacks
 
     callbacks.emit("on_start")
-    checkpoints.save_in_turn()
+    trainer.save_in_turn()
     try:
         while not trainer.stop_rule.should_stop(algorithm):
             update = _collect_and_learn(trainer)
             _exchange(trainer)
             recorder.record()
-            checkpoints.save_if_due()
+            trainer.save_if_due()
             trainer.poller.poll()
             callbacks.emit_episodes(update.episodes)
             callbacks.emit("on_update")

@@ -1,10 +1,6 @@
-"""--device: whether a rank trains on the CPU or on a GPU, and on which.
+"""Sets up a rank's networks: their initial parameters, normalisation, device and precision.
 
-Assembly of what computes: the network and its statistics, the precision, and the algorithm's start.
-
-Before a GPU trains, it must repeat an update of the CPU.
-
-Both make a short update of the run's own algorithm and network, from the same parameters and random numbers.
+Before a GPU trains, it must repeat a short update of the CPU, with the run's own algorithm and network.
 """
 
 from __future__ import annotations
@@ -51,9 +47,19 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 Networks = tuple[Policy, torch.nn.Module | None]
+TRIAL_SIMULATORS = 4
+TRIAL_STEPS = 5
+TRIAL_RATE = 1e-3
+# Of the CPU's norm. Convolutions in TF32 switch some ReLUs, and a first step goes by little but the gradient's signs.
+TRIAL_TOLERANCES = {"gradient": 0.1, "change of the parameters": 0.4}
+TENSOR_TOLERANCE = 0.5
+# Rounding may also tip the choice of an action, but hardly with both.
+TRIAL_SEEDS = (1, 2)
+# They compute much with few parameters.
+HEAVY_LAYERS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.MultiheadAttention)
+log = logging.getLogger(__name__)
 
 
 def set_up_process(config: TrainConfig, threads: int) -> None:
@@ -176,23 +182,13 @@ def within_memory(make: Callable[[], T]) -> T:
         ) from error
 
 
-SIMULATORS = 4
-STEPS = 5
-RATE = 1e-3
-# Of the CPU's norm. Convolutions in TF32 switch some ReLUs, and a first step goes by little but the gradient's signs.
-TOLERANCES = {"gradient": 0.1, "change of the parameters": 0.4}
-OF_TENSOR = 0.5
-# Rounding may also tip the choice of an action, but hardly with both.
-SEEDS = (1, 2)
-
-
 def find_update_error(config: TrainConfig, like: Simulators, device: torch.device) -> str | None:
     """Compare a short update on `device` with the CPU's, from the same parameters and random numbers.
 
     Returns what is wrong as the end of a sentence, or None. The simulators `like` give only the spaces.
     """
     fault = None
-    for seed in SEEDS:
+    for seed in TRIAL_SEEDS:
         try:
             expected = trial_update(config, like, torch.device("cpu"), seed)
         except Exception as error:
@@ -211,11 +207,14 @@ def find_update_error(config: TrainConfig, like: Simulators, device: torch.devic
 
 
 def _difference(actual: list[torch.Tensor], expected: list[torch.Tensor]) -> str | None:
-    checks = [*TOLERANCES.items(), *[("gradient of one tensor", OF_TENSOR)] * (len(expected) - len(TOLERANCES))]
+    checks = [
+        *TRIAL_TOLERANCES.items(),
+        *[("gradient of one tensor", TENSOR_TOLERANCE)] * (len(expected) - len(TRIAL_TOLERANCES)),
+    ]
     for (name, tolerance), own, right in zip(checks, actual, expected, strict=True):
         error = (own - right).norm()
         norm = right.norm()
-        if name not in TOLERANCES:
+        if name not in TRIAL_TOLERANCES:
             # A gradient that should be zero is all rounding.
             norm = norm.clamp(min=1e-3 * expected[0].norm())
         if norm.isfinite() and not error <= tolerance * norm:
@@ -236,29 +235,30 @@ def trial_update(config: TrainConfig, like: Simulators, device: torch.device, se
     Returns:
         The flat gradient, the change of the flat parameters, and then the gradient of each tensor.
     """
-    learner = replace(config.learner, rollout_steps=STEPS, epochs=1, minibatches=1, learning_rate_warmup=0)
+    learner = replace(config.learner, rollout_steps=TRIAL_STEPS, epochs=1, minibatches=1, learning_rate_warmup=0)
     # A flat critic would leave its hidden layers without a gradient.
     config = replace(config, learner=learner, policy=replace(config.policy, initial_value_gain=1.0))
-    vector = SerialVectorEnv([lambda: RandomEnv(like.observations, like.actions)] * SIMULATORS)
+    vector = SerialVectorEnv([lambda: RandomEnv(like.observations, like.actions)] * TRIAL_SIMULATORS)
     with kept_generators(), closing(RankSimulators(vector)) as simulators:
         simulators.checks.skip_bounds()
         model = Model(*draw_networks(config, simulators), device)
         normalised_simulators, statistics = with_statistics(config, simulators, model.actor)
         context = Context(
-            config, ranks=1, model=model, simulators=normalised_simulators, statistics=statistics, rate=lambda: RATE
+            config,
+            ranks=1,
+            model=model,
+            simulators=normalised_simulators,
+            statistics=statistics,
+            rate=lambda: TRIAL_RATE,
         )
         algorithm = algorithm_class(learner.algorithm)(context)
         before = model.flat.data.clone()
-        algorithm.start(SIMULATORS * seed, torch.Generator().manual_seed(seed), torch.float32)
+        algorithm.start(TRIAL_SIMULATORS * seed, torch.Generator().manual_seed(seed), torch.float32)
         algorithm.advance(0.0, measure=False)
     return [
         values.cpu().double()
         for values in (model.flat.grad, model.flat.data - before, *model.flat.by_name(model.flat.grad).values())
     ]
-
-
-# They compute much with few parameters.
-HEAVY = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.MultiheadAttention)
 
 
 def device_for(config: TrainConfig, networks: Networks) -> str:
@@ -269,7 +269,7 @@ def device_for(config: TrainConfig, networks: Networks) -> str:
         return config.run.device
     whole = nn.ModuleList(one for one in networks if one is not None)
     large = sum(parameter.numel() for parameter in whole.parameters()) > MOST_PARAMETERS
-    return "auto" if large or any(isinstance(module, HEAVY) for module in whole.modules()) else "cpu"
+    return "auto" if large or any(isinstance(module, HEAVY_LAYERS) for module in whole.modules()) else "cpu"
 
 
 def choose_device(

@@ -1,9 +1,7 @@
-"""Which ranks play the episodes of an evaluation, and those that have arrived from them.
+"""--eval-simulators own: each rank's one simulator runs a share of the evaluations between its episodes of training.
 
-A rank's one simulator, which plays the episodes of evaluations between those of training.
-
-They are played within the step that ends an episode of training. That step then shows the first observation of the
-episode after them. So the layers above see only a slow reset: no learner, statistic, counter or file gets a step of an
+They run within the step that ends an episode of training. That step then returns the first observation of the episode
+after them. So the layers above see only a slow reset: no learner, statistic, counter or file gets a step of an
 evaluation, and disturbances, which lie above too, do not reach it. No episode is cut, and no reset is added.
 """
 
@@ -23,6 +21,9 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.evaluation.episodes import EvaluatedEpisode, run_joined_episode
 from gala_mpi.settings.environment import info_keys
 from gala_mpi.train.rank_state import RolloutAbandonedError
+
+# In the place of an evaluation's number: this is the rank's last row.
+ENDED = -1
 
 
 @dataclass(frozen=True)
@@ -118,8 +119,9 @@ class OwnSimulator(Layer):
         return bool(step.over.all()) and not self._inner.oldest_episode
 
     def _run_requests(self, first: Array) -> Array | None:
-        """Run all requests from an episode's `first` observations. Returns the next episode's, or None if it was given
-        up.
+        """Run all requests from an episode's `first` observations.
+
+        Returns the next episode's, or None if it was given up.
         """
         self._is_evaluating = True
         observations: Array | None = first
@@ -161,10 +163,6 @@ class OwnSimulator(Layer):
         return next_observations
 
 
-# In the place of an evaluation's number: this is the rank's last row.
-ENDED = -1
-
-
 def episode_row(log_info: Sequence[str]) -> np.dtype[np.void]:
     """Make the type of what is sent of an episode. Its `values` are those of the info keys, or NaN."""
     counts = [(name, "<i8") for name in ("evaluation", "rank", "length", "cut")]
@@ -194,8 +192,9 @@ class EpisodePool:
         self.ended: set[int] = set()
 
     def share(self, evaluation: int, rank: int) -> int:
-        """Count the episodes that a rank runs. They are dealt in turn, and each evaluation continues where the last
-        ended.
+        """Count the episodes that a rank runs.
+
+        They are dealt in turn, and each evaluation continues where the last ended.
         """
         place, condition = divmod(rank, self._conditions)
         runners = len(range(condition, self._ranks, self._conditions))

@@ -1,7 +1,4 @@
-"""Which ranks renew the lease beside the logging rank.
-
-A rank's share of the cores of its node.
-"""
+"""What follows from a rank's place in the job: its share of the cores, and whether it renews the lease."""
 
 from __future__ import annotations
 
@@ -15,6 +12,8 @@ from gala_mpi.train import preflight as placement
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+HOLDERS_OF_A_NODE = 2
 
 
 class CoreShare(NamedTuple):
@@ -35,9 +34,6 @@ def requested_threads() -> int:
     """Return the first number in OMP_NUM_THREADS, or 0 if it has none."""
     first = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     return int(first) if first.isdecimal() else 0
-
-
-HOLDERS_OF_A_NODE = 2
 
 
 def lease_holders(leaders: Sequence[int]) -> set[int]:

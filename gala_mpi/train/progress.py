@@ -1,9 +1,4 @@
-"""What the logging rank prints at the start and at the end of a run.
-
-The speed of a run whose count of steps may rise only once in minutes.
-
-Progress of the whole run, shown by one rank: a live line on a terminal, plain lines elsewhere.
-"""
+"""What the logging rank prints at the start of a run, while it trains, and at its end."""
 
 from __future__ import annotations
 
@@ -24,9 +19,7 @@ from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.episode_means import coverage
 from gala_mpi.errors import EXIT_OK
 from gala_mpi.gossip.topology import TOPOLOGIES, Topology, called
-from gala_mpi.runs.run_folder import (
-    RunInfo,
-)
+from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.settings import RunConfig, TrainConfig
 from gala_mpi.timing import profile_table
 from gala_mpi.train.result import TrainResult
@@ -45,6 +38,7 @@ if TYPE_CHECKING:
 OVER_S = 30.0
 OVER_STEPS = 16
 MARKS = 1024
+LIVE_EVERY_S = 0.5
 
 
 class SpeedEstimate:
@@ -66,15 +60,13 @@ class SpeedEstimate:
                 marks.popleft()
 
     def steps_per_s(self, now_s: float) -> float:
-        """Return the speed up to the last rise. It falls once the count has stood still for as long as it was
-        measured.
+        """Return the speed up to the count's last rise.
+
+        It falls once the count has stood still for as long as it was measured.
         """
-        (begin_s, before) = self._marks[0]
-        (end_s, steps) = self._marks[-1]
+        begin_s, before = self._marks[0]
+        end_s, steps = self._marks[-1]
         return (steps - before) / max(end_s - begin_s, now_s - end_s, 1e-9)
-
-
-LIVE_EVERY_S = 0.5
 
 
 class ProgressLine:

@@ -1,9 +1,8 @@
-"""The state lock, which decides whether the training loop or the heartbeat thread may touch a rank's state.
+"""A rank's position in its run, the deadlines of its blocking calls, and the lock on its state.
 
-The loop holds the lock throughout. It releases it only for a step of the simulators, a callback and an all-reduce. So
-nothing else needs a lock of its own, and the thread finds parameters and optimiser between two of their steps.
-
-A rank's position in its run, and the deadlines of its blocking calls.
+The training loop holds the state lock throughout. It releases it only for a step of the simulators, a callback and an
+all-reduce. So nothing else needs a lock of its own, and the heartbeat thread finds parameters and optimiser between two
+of their steps.
 """
 
 from __future__ import annotations
@@ -27,6 +26,10 @@ if TYPE_CHECKING:
     from gala_mpi.envs.spaces import Array
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.settings import TrainConfig
+
+HEARTBEAT_EVERY_S = 0.1
+# If the heartbeat thread does not run within a shorter step, the machine may just be busy.
+BLOCKING_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -153,11 +156,6 @@ class RankDeadlines:
     def collective(self, timeout_s: float, message: str) -> AbstractContextManager[None]:
         """Bound a collective call. The time starts again with each sign of progress."""
         return self._watchdog.limit(timeout_s, message, renewed=True)
-
-
-HEARTBEAT_EVERY_S = 0.1
-# If the heartbeat thread does not run within a shorter step, the machine may just be busy.
-BLOCKING_S = 2.0
 
 
 class RolloutAbandonedError(Exception):

@@ -1,11 +1,6 @@
-"""When a rank's steps, episodes and updates are counted, published to the other ranks, and written to its files.
+"""What a rank records: which values go into which row of its metrics file, and when rows are written.
 
-The journal of a rank: rows of its file that are made beside the loop, by any thread.
-
-The recorder belongs to the loop, which writes with each update what has come here since. The launch forwards all
-warnings here; `output.event` says which are more than that.
-
-A rank's metrics: which values of its parts go into which row, and what its file says of the run.
+The file belongs to the holder of the state lock. Other threads, and all warnings, add their rows to the `Journal`.
 """
 
 from __future__ import annotations
@@ -44,6 +39,12 @@ if TYPE_CHECKING:
     from gala_mpi.gossip.parameters import FlatParameters
     from gala_mpi.train.run_table import RunTable
 
+# Of what an exchange counts, these are no sums.
+LEVELS = ("staleness", "message_age_s", "neighbour_distance")
+PACKAGES = ("torch", "mpi4py", "gymnasium", "ale-py", "numpy", "h5py")
+# Each of about this many last updates may turn out to be the very last, which gets a row.
+LAST_UPDATES = 4
+
 
 class Journal:
     """Rows that wait for a rank's metrics file.
@@ -77,8 +78,9 @@ class Journal:
         self._waiting.append((table, {"time_s": self._clock(), "update": self._update, **row}))
 
     def log(self, kind: str, what: str, ranks: Sequence[int] | None = None) -> None:
-        """Add an event, one of `schema.EVENTS`, for each of the `ranks` that it concerns. By default that is
-        this rank.
+        """Add an event, one of `schema.EVENTS`, for each of the `ranks` that it concerns.
+
+        By default that is this rank.
         """
         stored = text(self._redact(what))
         for rank in [self._rank] if ranks is None else ranks:
@@ -107,11 +109,6 @@ class Journal:
         """Move the last rows to the file."""
         self._closed = True
         self.write(file, self._update)
-
-
-# Of what an exchange counts, these are no sums.
-LEVELS = ("staleness", "message_age_s", "neighbour_distance")
-PACKAGES = ("torch", "mpi4py", "gymnasium", "ale-py", "numpy", "h5py")
 
 
 @cache
@@ -311,10 +308,6 @@ class Metrics:
             # A sketch of non-finite parameters would hide the distances of all ranks.
             if math.isfinite(squared) or table != "sketches":
                 self.file.append(table, time_s=time_s, update=update, norm=math.sqrt(squared), sketch=sketch)
-
-
-# Each of about this many last updates may turn out to be the very last, which gets a row.
-LAST_UPDATES = 4
 
 
 class RankRecorder:

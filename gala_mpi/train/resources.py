@@ -1,19 +1,4 @@
-"""Warns once if the memory of a rank, with that of its workers and solvers, keeps growing.
-
-A thread of its own reads /proc, so the loop does nothing for it. It counts private memory, resident or swapped out:
-libraries and shared windows only seem to grow, as their pages are first touched.
-
-What a rank's file says of the place where it ran, for whoever reads it long after.
-
-Attributes of the root, each a number, a list of numbers or a line of text: so programs like h5dump show them as they
-are. What is not known is left out. Of the environment's variables those named here are kept, and no others: there
-may be secrets among them.
-
-Gauges: what a rank's memory and its host's devices are at, and the energy that they take.
-
-A thread of its own looks, since a driver may take long to answer, or never does. It sleeps but for a millisecond in
-each interval, and lets go of the interpreter while it asks.
-"""
+"""Describes and samples a rank's machine: its job and limits, its memory, and the energy of its devices."""
 
 from __future__ import annotations
 
@@ -50,6 +35,24 @@ SLURM = (
     *("SLURM_RESTART_COUNT", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID"),
 )
 CGROUPS = Path("/sys/fs/cgroup")
+POWERCAP = Path("/sys/class/powercap")
+# A driver that does not answer holds up the end of a run no longer.
+LAST_LOOK_S = 2.0
+# Between two samples: a share of the time so far, within these bounds.
+INTERVAL_SHARE = 1 / 60
+SHORTEST_INTERVAL_S = 1.0
+LONGEST_INTERVAL_S = 10.0
+END_WITHIN_S = 2.0
+# The first steps compile code and fill caches.
+START_UP_SAMPLES = 4
+FEWEST_SAMPLES = 8
+GROWTH_PARTS = 4
+# Growth is worth a warning from this size on, or from this share of the limit if that is less.
+GROWTH_BYTES = 500e6
+LIMIT_SHARE = 0.1
+# The ranks of a node leak alike, so each gets its part of that share, but no less than this.
+LEAST_PART_BYTES = 100e6
+log = logging.getLogger(__name__)
 
 
 def host(device: torch.device, environ: Mapping[str, str], redact: Redactor) -> dict[str, Any]:
@@ -125,12 +128,6 @@ def _lines(path: Path) -> list[str]:
         return path.read_text("utf-8", "replace").splitlines()
     except OSError:
         return []
-
-
-POWERCAP = Path("/sys/class/powercap")
-# A driver that does not answer holds up the end of a run no longer.
-LAST_LOOK_S = 2.0
-log = logging.getLogger(__name__)
 
 
 class GaugedDevice(Protocol):
@@ -292,22 +289,6 @@ class Gauges:
         return self._energy_j
 
 
-# Between two samples: a share of the time so far, within these bounds.
-INTERVAL_SHARE = 1 / 60
-SHORTEST_INTERVAL_S = 1.0
-LONGEST_INTERVAL_S = 10.0
-END_WITHIN_S = 2.0
-# The first steps compile code and fill caches.
-START_UP_SAMPLES = 4
-FEWEST_SAMPLES = 8
-PARTS = 4
-# Growth is worth a warning from this size on, or from this share of the limit if that is less.
-GROWTH_BYTES = 500e6
-LIMIT_SHARE = 0.1
-# The ranks of a node leak alike, so each gets its part of that share, but no less than this.
-LEAST_PART_BYTES = 100e6
-
-
 def ranks_on_node(leaders: list[int], rank: int) -> int:
     """Count the ranks on the node of `rank`, given the lowest rank on each rank's node."""
     return leaders.count(leaders[rank])
@@ -340,7 +321,7 @@ class Growth:
         totals = np.array(self._totals[START_UP_SAMPLES:])
         count = FEWEST_SAMPLES
         while count <= len(totals):
-            rises = np.diff(totals[-count:].reshape(PARTS, -1).min(axis=1))
+            rises = np.diff(totals[-count:].reshape(GROWTH_PARTS, -1).min(axis=1))
             if rises.sum() >= self._least_bytes and rises.min() >= rises.mean() / 2:
                 return self._described(int(totals[-count:].argmin()) - count)
             count *= 2

@@ -12,8 +12,9 @@ from gala_mpi.units import spans
 
 @dataclass(frozen=True)
 class Score:
-    """An evaluation during training, of the policy after `total_steps` of all ranks. `values` has the means of the info
-    keys.
+    """An evaluation during training, of the policy after `total_steps` of all ranks.
+
+    `values` has the means of the info keys.
     """
 
     total_steps: int

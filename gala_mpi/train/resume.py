@@ -1,9 +1,4 @@
-"""--init-from: a new run takes a trained policy and its statistics. Optimiser, counters and schedules start anew.
-
-Moves a resume's starting point from the checkpoints to the last steps that are stored and count.
-
-Where a rank counts from: nothing, or the checkpoints of the run that it resumes.
-"""
+"""Starts a rank from earlier training: from the run's own checkpoints, or from the policy of --init-from."""
 
 from __future__ import annotations
 
@@ -46,6 +41,11 @@ if TYPE_CHECKING:
 
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.train.communication import Communication
+
+NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
+LOG_STD = "distribution.log_std"
+WARM_START_HINT = "use the same spaces and network"
+log = logging.getLogger(__name__)
 
 
 def count_stored_steps(
@@ -93,10 +93,6 @@ def _last_updates(resumption: Resumption, stored: StoredProgress) -> list[int]:
     saved = dict(enumerate(resumption.updates)) if stored.segment == resumption.segment else {}
     # Where a rank's metrics cannot be read now, none of its rows is declared void.
     return [max(one.update, saved.get(rank, 0)) if one.size else LARGEST_COUNT for rank, one in enumerate(stored.ranks)]
-
-
-NOT_WRITTEN = "the last start could not write to the run's folder; check that its disk or quota is no longer full"
-log = logging.getLogger(__name__)
 
 
 def find_resumption(
@@ -212,11 +208,6 @@ def _why_lost(before: End, algorithm: Algorithm) -> str:
     return algorithm.why_steps_are_lost(exited_cleanly=before.ended)
 
 
-LOG_STD = "distribution.log_std"
-SETTING = "init_from"
-REMEDY = "use the same spaces and network"
-
-
 def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
     """Give rank 0, which the others follow, the order of Dict keys that the run of --init-from has. Collective.
 
@@ -258,7 +249,7 @@ def warm_start(
     if (source := config.run.init_from) is None:
         return []
     # One rank reads: the other run may still be training.
-    trained, learned = on_first_rank(comm, lambda: _read(source))
+    trained, learned = on_first_rank(comm, lambda: _read_trained(source))
     check_same_policy(config, trained)
     views = flat.by_name(flat.data)
     for name in {**views, **learned.tensors}:
@@ -266,14 +257,18 @@ def warm_start(
             f"of shape {tuple(of[name].shape)}" if name in of else "absent" for of in (views, learned.tensors)
         )
         if here != there:
-            raise ConfigError.because(SETTING, f"the tensor {name} is {there} in {source}, but {here} here; {REMEDY}")
+            raise ConfigError.because(
+                "init_from", f"the tensor {name} is {there} in {source}, but {here} here; {WARM_START_HINT}"
+            )
         views[name].copy_(torch.from_numpy(learned.tensors[name]))
     theirs = _by_kind(trained, learned.moments, observations)
     for kind, own in _by_kind(config, moments, observations).items():
         if own.shape == theirs[kind].shape:
             own[:] = theirs[kind]
         elif kind in ("observations", "frames"):
-            raise ConfigError.because(SETTING, f"the tensor moments in {source} is of other {kind}; {REMEDY}")
+            raise ConfigError.because(
+                "init_from", f"the tensor moments in {source} is of other {kind}; {WARM_START_HINT}"
+            )
     lines = [f"starts from {source} ({learned.name}, update {learned.update:,}), with its network and normalisation"]
     if LOG_STD in views and _explores_anew(config, trained):
         views[LOG_STD].clamp_(min=config.policy.initial_log_std)
@@ -289,12 +284,12 @@ def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
     return trained.learner.centre_rewards and (differs or any(map(is_nameless, (here["env"], *here["wrapper"]))))
 
 
-def _read(source: Path) -> tuple[TrainConfig, Learned]:
-    trained = trained_config(source, SETTING)
+def _read_trained(source: Path) -> tuple[TrainConfig, Learned]:
+    trained = trained_config(source, "init_from")
     try:
         return trained, find(source, [AUTO], trained)[0]
     except ConfigError as error:
-        raise ConfigError.because(SETTING, str(error).partition(": ")[2]) from error
+        raise ConfigError.because("init_from", str(error).partition(": ")[2]) from error
 
 
 def _by_kind(config: TrainConfig, moments: Moments, observations: Observations) -> dict[str, Moments]:

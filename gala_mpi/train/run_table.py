@@ -244,8 +244,9 @@ class RunTable:
         self._own["agent_steps"][0] = agent_steps
 
     def note_resumed(self, agent_steps: Sequence[int], kept: Sequence[int]) -> None:
-        """Set each rank's steps, and those `kept` of an unfinished update. Call it after `resume_from`, before any rank
-        publishes.
+        """Set each rank's steps, and those `kept` of an unfinished update.
+
+        Call it after `resume_from`, before any rank publishes.
         """
         self._begun[:] = agent_steps
         self._rows["agent_steps"] = self._begun + kept

@@ -79,13 +79,13 @@ class Shutdown:
             with contextlib.suppress(RuntimeError):
                 trainer.recorder.write_row()
             with self._catching():
-                trainer.checkpoints.announce()
+                trainer.announce_checkpoint()
             for callback in trainer.callbacks.callbacks:
                 with self._catching(), trainer.lock.released:
                     callback.on_end(trainer.callbacks.state)
         finally:
             heartbeat.close()
-            # This comes before the others are told, since from then on they may end the job.
+            # This comes before the others learn of this rank's end, since from then on they may end the job.
             self._close_files()
 
     @contextlib.contextmanager
@@ -109,7 +109,7 @@ class Shutdown:
         # What ends this rank ends the others too: they are to see it with their next update.
         with self._limit:
             self._run_table.announce()
-        self._trainer.checkpoints.save_in_turn()
+        self._trainer.save_in_turn()
         if not self._trainer.checkpointer.finite:
             raise DivergedError("the parameters are not finite after the last update")
 
@@ -126,10 +126,10 @@ class Shutdown:
         with self._limit:
             self._run_table.ask_all_to_stop(failed=True)
             self._run_table.announce()
-        if not self._position.learning and self._trainer.checkpoints.behind:
+        if not self._position.learning and self._trainer.has_unsaved_work:
             # A GPU may have failed.
             with contextlib.suppress(RuntimeError):
-                self._trainer.checkpoints.save()
+                self._trainer.save()
         self._position.broken = True
         # Under all-reduce all ranks diverge together, and none waits.
         if not self._diverged:
@@ -201,8 +201,9 @@ class Shutdown:
         return result
 
     def _unwritten_transitions(self, lost: list[int]) -> int:
-        """Count the transitions that no rank could write. Collective, unless ranks are `lost`: then each logs
-        its own.
+        """Count the transitions that no rank could write.
+
+        Collective, unless ranks are `lost`: then each logs its own.
         """
         count = self._trainer.recorder.unwritten_transitions() if self._run_table.unwritten else None
         if count is None:

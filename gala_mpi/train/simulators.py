@@ -1,8 +1,7 @@
-"""Checks at the start of a run for environments and networks that would train to a silently wrong result.
+"""Opens a rank's simulators, aligns them with those of the other ranks, and fills in the settings that they decide.
 
-A new run is refused. A resumed one gets a warning instead: what is stored must stay usable.
-
-Opens a rank's simulators, aligns them with those of the other ranks, and fills in the settings that they decide.
+Simulators or a network that would train to a silently wrong result are refused in a new run. A resumed run gets a
+warning instead, since what is stored must stay usable.
 """
 
 from __future__ import annotations
@@ -48,7 +47,6 @@ from gala_mpi.train.scaling import for_spaces
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-
 
 log = logging.getLogger(__name__)
 
@@ -241,8 +239,9 @@ def check_signals(config: TrainConfig, comm: Intracomm, info: RunInfo, simulator
 
 
 def checked_network(config: TrainConfig, policy: Policy, rank: int) -> Policy:
-    """Check a user's own network on the CPU, and return the policy. A flaw is a ConfigError, or on a resume a
-    warning.
+    """Check a user's own network on the CPU, and return the policy.
+
+    A flaw is a ConfigError, or on a resume a warning.
     """
     name = config.policy.network
     if is_user_module(name) and (flaw := find_flaw(policy.body, policy.inputs.shape)):

@@ -155,8 +155,9 @@ class Leader:
         return result
 
     def end(self, code: int) -> bool:
-        """Send the followers the run's exit code, and return whether all have received it. The second time
-        they leave.
+        """Send the followers the run's exit code, and return whether all have received it.
+
+        The second time they leave.
         """
         answer = self._begin(code)
 

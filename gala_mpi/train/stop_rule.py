@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from gala_mpi.envs.simulators import Episode
@@ -13,7 +14,7 @@ from gala_mpi.runs.lease import Lease
 from gala_mpi.settings import RunConfig
 from gala_mpi.timing import Poller, Stopwatch
 from gala_mpi.train.process_state import take_process_back
-from gala_mpi.train.rank_state import Position, RankDeadlines, RolloutAbandonedError
+from gala_mpi.train.rank_state import Position, RolloutAbandonedError
 from gala_mpi.train.recording import Journal
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.units import spans
@@ -139,56 +140,46 @@ class StopRule:
         return own or (BY_ANOTHER if self._run_table.stop_requested else None)
 
 
+@dataclass(kw_only=True)
 class UpdateMonitor(Loop):
-    """Follows an update under way for the algorithm: counts its steps, bounds their time, and tells it when to end.
+    """Follows an update under way for the algorithm: counts its steps, bounds their time, and says when to end."""
 
-    Args:
-        position: The rank's counters.
-        stop_rule: Decides when training ends.
-        deadlines: The limit on a step of the simulators.
-        stopwatch: Counts the time before a rollout.
-        poller: Has the work that cannot wait for the end of the update.
-    """
-
-    def __init__(
-        self, *, position: Position, stop_rule: StopRule, deadlines: RankDeadlines, stopwatch: Stopwatch, poller: Poller
-    ) -> None:
-        self._position = position
-        self._stop_rule = stop_rule
-        self._step_limit = deadlines.simulators("a step of a rollout")
-        self._stopwatch = stopwatch
-        self._poller = poller
+    position: Position
+    stop_rule: StopRule
+    step_limit: AbstractContextManager[None]
+    stopwatch: Stopwatch
+    poller: Poller
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
         """Bound the simulators' steps within the block. After an error there, a checkpoint is still written."""
-        self._stopwatch.lap("status")
-        self._position.learning = False
+        self.stopwatch.lap("status")
+        self.position.learning = False
         try:
-            with self._step_limit:
+            with self.step_limit:
                 yield
         finally:
             take_process_back()
-        self._position.learning = True
+        self.position.learning = True
 
     def poll(self) -> None:
         """Do the periodic work that is due, such as heartbeats."""
-        self._poller.poll()
+        self.poller.poll()
 
     def count(self, steps: int, episodes: list[Episode]) -> None:
         """Add steps and finished episodes to the update under way."""
-        self._position.count(steps, episodes)
+        self.position.count(steps, episodes)
 
     def may_interrupt(self) -> None:
         """Raise RolloutAbandonedError if the update is long and the run is to end."""
-        position = self._position
-        if position.now_s() - position.update_began_s >= LONG_UPDATE_S and self._stop_rule.wanted():
+        position = self.position
+        if position.now_s() - position.update_began_s >= LONG_UPDATE_S and self.stop_rule.wanted():
             raise RolloutAbandonedError
 
     def should_stop(self) -> bool:
         """Return whether this rank is to end, so that optional work is left out."""
-        return self._stop_rule.wanted()
+        return self.stop_rule.wanted()
 
     def progress(self) -> float:
         """Return the fraction of the budget that is spent."""
-        return self._stop_rule.spent_fraction()
+        return self.stop_rule.spent_fraction()

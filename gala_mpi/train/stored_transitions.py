@@ -1,9 +1,4 @@
-"""--init-from for a learner that has a model of the plant: what the trained run's model was made of.
-
-Assembly of a replay from disk: the run's own transitions, and those of --replay-from.
-
-Finds where --replay-from has the corrections of another base controller, which stand for other actions.
-"""
+"""Loads stored transitions for an algorithm: the run's own, those of --replay-from, and those of --init-from."""
 
 from __future__ import annotations
 
@@ -174,16 +169,15 @@ def most_loaded_transitions(config: TrainConfig, spaces: Spaces) -> int:
 
 
 def _shared_out(comm: Intracomm, read: Callable[[int], RankProgress], size: int) -> list[RankProgress]:
-    """Divide the calls of `read` for `size` earlier ranks among this job's ranks, and gather the results.
-    Collective.
-    """
+    """Call `read` for each of `size` earlier ranks, shared among this job's ranks. Collective."""
     parts = comm.allgather(on_all_ranks(comm, lambda: [read(rank) for rank in range(comm.rank, size, comm.size)]))
     return [parts[rank % comm.size][rank // comm.size] for rank in range(size)]
 
 
 def load_prior(config: TrainConfig, spaces: Spaces, room: int) -> tuple[list[Array], list[str]]:
-    """Load up to `room` transitions of --replay-from, and return them by source with a line on each. Raises
-    UsageError.
+    """Load up to `room` transitions of --replay-from, and return them by source with a line on each.
+
+    Raises UsageError.
     """
     sources_rows = []
     lines = []

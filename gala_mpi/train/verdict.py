@@ -1,13 +1,8 @@
-"""Whether a run has ended below its best, or below a baseline that `eval` has stored in its folder.
+"""Finds out whether a run has got worse: while it trains, and at its end against its best and stored baselines.
 
-The evidence is that of --eval-every, or else the training episodes of `stages`.
-
-A warning for a run whose mean return, as `episode_means` defines it, falls clearly below its first.
-
-Evaluation that costs no step: the training episodes of all ranks, summed by the stage in which they ended.
-
-Rank 0 remembers its policy at the start of each stage. The sums travel with the ranks' meeting at the end of the run,
-so no rank waits for them. They are of this start alone, and not of one before a resume.
+The evidence at the end is that of --eval-every, or else the training episodes of all ranks, summed by the stage in
+which they ended. That costs no step. Rank 0 remembers its policy at the start of each stage. The sums travel with the
+ranks' meeting at the end, so no rank waits for them. They cover only this segment, and nothing before a resume.
 """
 
 from __future__ import annotations
@@ -38,7 +33,7 @@ from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.files import CONFIG_BYTES, read_config
 from gala_mpi.train.callbacks import Callback, TrainingState
 from gala_mpi.train.checkpointer import Checkpointer
-from gala_mpi.train.rank_state import StartingPoint, StateLock
+from gala_mpi.train.rank_state import Position, StateLock
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.stop_rule import StopRule
 from gala_mpi.units import format_count
@@ -49,7 +44,9 @@ if TYPE_CHECKING:
     from gala_mpi.train.callbacks import TrainingState
     from gala_mpi.train.run_table import Overview, RunTable
 
-
+STAGES = 10
+# A larger snapshot is not kept in memory. Such a run has only the best of its ordinary checkpoints.
+LARGEST_SNAPSHOT_BYTES = 2**23
 log = logging.getLogger(__name__)
 
 
@@ -107,17 +104,12 @@ class DeclineWarning(Callback):
             )
 
 
-STAGES = 10
-# A larger snapshot is not kept in memory. Such a run has only the best of its ordinary checkpoints.
-LARGEST_BYTES = 2**23
-
-
 class ReturnStages(Callback):
     """Divides the rest of the budget, or the time limit if that ends sooner, into STAGES equal parts.
 
     Args:
         config: The run's settings.
-        start: The counters from which this segment starts.
+        position: The rank's counters.
         simulators: The number of this rank's simulators, each agent counting as one.
         stop_rule: Knows how much of the budget is spent.
         checkpointer: Takes the snapshots, and keeps the best.
@@ -130,14 +122,14 @@ class ReturnStages(Callback):
     def __init__(
         self,
         config: TrainConfig,
-        start: StartingPoint,
+        position: Position,
         *,
         simulators: int,
         stop_rule: StopRule,
         checkpointer: Checkpointer,
         lock: StateLock,
     ) -> None:
-        self._start = start
+        self._position = position
         self._simulators = simulators
         self._stop_rule = stop_rule
         self._checkpointer = checkpointer
@@ -185,11 +177,11 @@ class ReturnStages(Callback):
     def on_update(self, state: TrainingState) -> None:
         """Begin another stage, if one is due."""
         of_steps = (self._stop_rule.spent_fraction() - self._first_fraction) / max(1 - self._first_fraction, 1e-12)
-        of_time = (state.time_s - self._start.time_s) / (state.config.run.time_limit_s or math.inf)
+        of_time = (state.time_s - self._position.start.time_s) / (state.config.run.time_limit_s or math.inf)
         stage = int(STAGES * max(of_steps, of_time))
         if self._stage < stage < STAGES:
             self._stage = stage
-            self._starts[stage] = (state.agent_steps - self._start.agent_steps) / self._simulators
+            self._starts[stage] = (state.agent_steps - self._position.start.agent_steps) / self._simulators
             self._remember_policy(state)
 
     def keep_policy(self, best: Sample) -> int | None:
@@ -206,8 +198,8 @@ class ReturnStages(Callback):
         if state.rank or state.config.run.eval_every is not None:
             return
         with self._lock.held():
-            snapshot = self._checkpointer.snapshot(state.update, state.agent_steps, state.time_s)
-        if sum(tensor.nbytes for tensor in snapshot.tensors.values()) <= LARGEST_BYTES:
+            snapshot = self._checkpointer.snapshot(self._position)
+        if sum(tensor.nbytes for tensor in snapshot.tensors.values()) <= LARGEST_SNAPSHOT_BYTES:
             self._snapshots[self._stage] = snapshot
 
 
@@ -300,9 +292,7 @@ def _keep_best(result: TrainResult, stages: ReturnStages, best: Sample) -> str:
 
 
 def is_like_eval(config: TrainConfig) -> bool:
-    """Return whether the run's own episodes compare with those of `eval`: undisturbed, held out, and in one
-    condition.
-    """
+    """Return whether the run's episodes are like those of `eval`: undisturbed, held out, and in one condition."""
     kind = find_kind(config.environment)
     is_training = config.run.eval_every is None
     if is_training and config.for_real_episodes().environment.disturb:

@@ -1,4 +1,4 @@
-"""TensorBoardCurves for TensorBoard that a run writes: a resumed one replaces what was lost, and no disk ends a run."""
+"""Curves for TensorBoard that a run writes: a resumed one replaces what was lost, and no disk ends a run."""
 
 from __future__ import annotations
 

@@ -426,7 +426,7 @@ def test_of_two_starts_at_once_one_is_refused(run: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(lease.time, "sleep", lambda _: lease.write_lease(run, run_id, 4))
     with pytest.raises(ConfigError, match="it is still running"):
         _reopen(config)
-    # By a rank that speaks for the run since the last moment.
+    # By a rank that has become the logging rank at the last moment.
     lease.Lease(run, run_id, 4).end(lease.End(ended=True, code=0))
     # What could not be begun leaves nothing.
     with monkeypatch.context() as full, pytest.raises(ConfigError, match="No space left"):

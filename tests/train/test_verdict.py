@@ -10,7 +10,7 @@ from gala_mpi.envs.simulators import Episode
 from gala_mpi.runs.checkpoint import BEST, read_checkpoint_metadata
 from gala_mpi.runs.trend import best_before_fall
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
-from gala_mpi.train.rank_state import StartingPoint
+from gala_mpi.train.rank_state import Position
 from gala_mpi.train.verdict import ReturnStages, merged_stages
 
 PROGRAM = """
@@ -73,9 +73,7 @@ def test_stages_in_which_only_short_episodes_could_end_do_not_flatter(short_retu
     config = TrainConfig(environment=EnvironmentConfig(env="Pendulum-v1"))
     stop_rule = Mock(**{"spent_fraction.return_value": 0})
     checkpointer = Mock(**{"identity.rank": 1})
-    stages = ReturnStages(
-        config, StartingPoint(), simulators=2, stop_rule=stop_rule, checkpointer=checkpointer, lock=None
-    )
+    stages = ReturnStages(config, Position(), simulators=2, stop_rule=stop_rule, checkpointer=checkpointer, lock=None)
     for stage, (episode_return, length) in enumerate([(short_return, 2), (-1, 100), (short_return, 2)]):
         stop_rule.spent_fraction.return_value = stage / 10 + 0.01
         state = Mock(config=config, time_s=0, agent_steps=200 * stage)
