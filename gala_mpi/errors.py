@@ -1,6 +1,5 @@
-"""Errors of usage, each with one line that names the setting, its value and what is allowed.
-
-The exit codes of `gala-mpi`.
+"""The exit codes of `gala-mpi`, and errors of usage, whose one line names the setting, its value and what is
+allowed.
 """
 
 from __future__ import annotations

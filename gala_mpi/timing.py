@@ -1,9 +1,7 @@
-"""The stopwatch: where the time of an update goes, part by part, without a gap.
+"""The clocks of the training loop: periodic work during a long update, and the time that each part of it takes.
 
-On a GPU, which works on by itself, a part is the time until its work is given to the device, and whoever needs a result
-waits for it; with --profile each part is waited for.
-
-Periodic work of the training loop's thread, such as heartbeats during a long update.
+A GPU works on by itself, so a part's time ends when its work has been queued, and whoever needs a result waits for it.
+With --profile each part is waited for.
 """
 
 from __future__ import annotations

@@ -47,8 +47,8 @@ class UserCode:
 
     What would end the program (SystemExit, KeyboardInterrupt and the like, os._exit) becomes an EndedProgramError. An
     exit within C cannot be undone: the process prints its stack, and ends with exit code 1. So does os._exit(0) in a
-    thread of the user's, until `restore_exit` is called. Outside the main thread only exceptions are translated. Contexts do
-    not nest.
+    thread of the user's, until `restore_exit` is called. Outside the main thread only exceptions are translated.
+    Contexts do not nest.
     """
 
     def __init__(self, name: Callable[[], str]) -> None:

@@ -13,6 +13,7 @@ import gala_mpi
 
 # A folder imports only from those before it. The modules beside the folders are the base, which comes first.
 ORDER = "base mpi gossip settings envs plants control runs learning evaluation export train diagnostics cli".split()  # noqa: SIM905
+STARTS_MPI = {"mpi.window", "gossip.exchange", "envs.solvers.launch", "train.solver_ranks", "diagnostics.bench_costs"}
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
     for path in (ROOT / "gala_mpi").rglob("*.py")
@@ -76,12 +77,12 @@ def test_gossip_works_without_reinforcement_learning():
     run_python(start + imports)
 
 
-def test_only_a_few_modules_start_mpi_as_they_are_imported():
+def test_only_these_modules_start_mpi_as_they_are_imported():
     def starts_mpi(path):
         return any(ast.unparse(node) == "from mpi4py import MPI" for node in ast.parse(path.read_text("utf-8")).body)
 
-    starters = {module for module, path in MODULES.items() if starts_mpi(path)}
-    assert starters and {folder(module) for module in starters} <= {"mpi", "gossip", "envs", "train", "diagnostics"}
+    starters = {module.removeprefix("gala_mpi.") for module, path in MODULES.items() if starts_mpi(path)}
+    assert starters == STARTS_MPI
 
 
 def test_what_is_imported_from_the_package_is_there():

@@ -19,6 +19,7 @@ from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.train import configure
 from gala_mpi.train.configure import read_settings, resolve
 
 EXAMPLE = "room_kind:RoomKind"
@@ -137,7 +138,7 @@ def test_the_defaults_of_a_kind_yield_to_flags_and_to_a_users_preset(room, tmp_p
 def test_the_defaults_of_a_kind_yield_to_the_run_that_gives_its_policy(room, tmp_path, monkeypatch):
     trained = tmp_path / "trained"
     config = read_settings({"env": room, "hidden": (8,)}, 1).settings.config
-    monkeypatch.setattr("gala_mpi.train.configure.trained_config", lambda *_: config)
+    monkeypatch.setattr(configure, "trained_config", lambda *_: config)
     monkeypatch.setattr(RoomKind, "default_settings", lambda self: {"hidden": (4,)})
     assert resolve({"env": room}).settings.values["hidden"] == (4,)
     assert resolve({"env": room, "init_from": trained}).settings.values["hidden"] == (8,)

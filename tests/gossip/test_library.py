@@ -65,5 +65,5 @@ def test_the_package_offers_it_without_importing_anything_before_it_is_used() ->
 
 
 def test_a_name_that_the_package_does_not_have_is_an_attribute_error() -> None:
-    with pytest.raises(AttributeError, match="no attribute 'Gossips'"):
+    with pytest.raises(AttributeError, match="Gossips"):
         gala_mpi.Gossips  # noqa: B018

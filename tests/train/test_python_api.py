@@ -61,7 +61,7 @@ def test_the_search_with_optuna(one_mpi, tmp_path):
 
 
 def test_train_is_a_function_and_a_package():
-    import gala_mpi.train.signals as signals
+    from gala_mpi.train import signals
 
     assert gala_mpi.train.signals is signals and "Collective" in gala_mpi.train.__doc__
     assert "comm" in inspect.signature(gala_mpi.train).parameters

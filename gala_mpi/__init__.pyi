@@ -1,0 +1,32 @@
+# The public names. lazy_loader reads this file at run time, and takes only relative imports.
+from .envs.instance import Instance as Instance
+from .envs.instance import current_instance as current_instance
+from .envs.simulators import Episode as Episode
+from .envs.solvers.launch import beside_solvers as beside_solvers
+from .errors import ConfigError as ConfigError
+from .errors import UsageError as UsageError
+from .evaluation.api import Evaluation as Evaluation
+from .evaluation.api import TrainedPolicy as TrainedPolicy
+from .evaluation.api import evaluate as evaluate
+from .evaluation.api import load_policy as load_policy
+from .gossip.consensus import DivergedError as DivergedError
+from .gossip.gossip import Gossip as Gossip
+from .gossip.node_gossip import NodeGossip as NodeGossip
+from .gossip.topology import Topology as Topology
+from .gossip.topology import make_changing_topology as make_changing_topology
+from .gossip.topology import make_topology as make_topology
+from .mpi.collective import DisagreementError as DisagreementError
+from .mpi.room import NoRoomError as NoRoomError
+from .settings import TrainConfig as TrainConfig
+from .settings.files import load_preset as load_preset
+from .signals import Signal as Signal
+from .signals import Signals as Signals
+from .train.api import train as train
+from .train.callbacks import Callback as Callback
+from .train.callbacks import TrainingState as TrainingState
+from .train.result import Score as Score
+from .train.result import TrainingError as TrainingError
+from .train.result import TrainingInterrupted as TrainingInterrupted
+from .train.result import TrainResult as TrainResult
+
+__version__: str
