@@ -34,7 +34,7 @@ MARKED = re.compile(
 def _on_plant(plant: str) -> list[str]:
     """Return the cells with the model-based learner's returns, and the simple controller's."""
     ours = plants.cell(plant, published("plants", label="model-based"))
-    return [f"model-based: {ours}", plants.cell(plant, published("plants", player=CONTROLLER))]
+    return [f"model-based: {ours}", plants.cell(plant, published("plants", method=CONTROLLER))]
 
 
 def headline() -> str:

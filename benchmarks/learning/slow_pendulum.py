@@ -27,5 +27,5 @@ class Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
 
 
 def briefly(env: Env) -> Env:
-    """Steps of 20 ms, which is about the least that lets 32 ranks run side by side on two cores."""
+    """Give steps 20 ms, which is about the least that lets 32 ranks run side by side on two cores."""
     return Slow(env, 0.2)

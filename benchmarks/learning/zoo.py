@@ -13,12 +13,15 @@ OTHER_A2C: dict[str, dict[str, Any]] = {"CartPole-v1": {"n_envs": 8, "ent_coef":
 
 
 def a2c_settings(env_id: str) -> dict[str, Any]:
-    """The zoo's settings for a game of MinAtar, or for an environment of OTHER_A2C."""
+    """Return the zoo's settings for a game of MinAtar, or for an environment of OTHER_A2C."""
     return ATARI_A2C if env_id.startswith("MinAtar/") else OTHER_A2C[env_id]
 
 
 def atari_simulators(game: str, count: int, **how: Any) -> Any:
-    """stable-baselines3's vector of an Atari game, with four frames stacked. `how` goes to its make_atari_env."""
+    """Return stable-baselines3's vector of an Atari game, with four frames stacked.
+
+    `how` goes to its make_atari_env.
+    """
     import ale_py
     import gymnasium
     from stable_baselines3.common.env_util import make_atari_env
@@ -31,7 +34,7 @@ def atari_simulators(game: str, count: int, **how: Any) -> Any:
 
 
 def make_a2c(env_id: str, seed: int) -> Any:
-    """The model and its simulators, on one thread."""
+    """Return the model and its simulators, on one thread."""
     import torch
     from stable_baselines3 import A2C
     from stable_baselines3.common.env_util import make_vec_env

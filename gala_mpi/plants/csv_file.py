@@ -99,8 +99,8 @@ def _split(line: str, delimiter: str) -> list[str]:
 
 
 def _name_and_unit(cell: str) -> tuple[str, str]:
-    found = WITH_UNIT.fullmatch(cell)
-    return (found[1], found[2] or found[3] or found[4] or "") if found else (cell, "")
+    match = WITH_UNIT.fullmatch(cell)
+    return (match[1], match[2] or match[3] or match[4] or "") if match else (cell, "")
 
 
 def _rate_header(line: str, delimiter: str, wanted: set[str]) -> tuple[bool, ...]:
@@ -171,7 +171,17 @@ def find_time(file: CsvFile) -> list[str]:
 
 
 def read_times(file: CsvFile, names: list[str], time_format: str, zone: str) -> tuple[Any, Any, bool]:
-    """Return the rows' seconds, their dates as written or None, and whether changes of the clocks are accounted for."""
+    """Read the time of each row.
+
+    Args:
+        file: The series' table.
+        names: The columns that together make the time.
+        time_format: A unit, a pattern of `strptime`, or empty.
+        zone: The name of the clock's time zone, or empty.
+
+    Returns:
+        The seconds, the dates as written or None, and whether changes of the clocks are accounted for.
+    """
     directives = re.findall("%.", time_format)
     if time_format not in ("", *TIME_UNITS) and not 0 < len(directives) == len(set(directives)):
         raise ValueError("time_format must be a unit such as h, or a pattern such as %Y-%m-%d")

@@ -1,4 +1,4 @@
-"""The formulas of a task file: arithmetic on signals, which is parsed and never run as Python. Local.
+"""The formulas of a task file: arithmetic on signals, which is parsed and never run as Python.
 
     formula     = conjunction {"or" conjunction}
     conjunction = negation {"and" negation}
@@ -110,7 +110,7 @@ class Formula:
         return Formula(self.text, _renamed(self.tree, names))
 
     def evaluator(self, positions: Mapping[Reference, int]) -> Evaluator:
-        """A function of a list of values, in which each reference has its position.
+        """Return a function of a list of values, in which each reference has its position.
 
         That function raises ValueError or ZeroDivisionError where the formula is undefined, and may raise
         OverflowError.
@@ -125,7 +125,7 @@ def parse_formula(text: str) -> Formula:
 
 
 def as_written(name: str) -> str:
-    """A signal's name as a formula must spell it: in backquotes, unless it is a plain one."""
+    """Return a signal's name as a formula must spell it: in backquotes, unless it is a plain one."""
     token = TOKEN.fullmatch(name)
     return name if token and token.lastgroup == "name" else f"`{name}`"
 

@@ -1,7 +1,4 @@
-"""Task files: an FMU or an OpenFOAM case, with the signals, actions and reward that a TOML file names. Local.
-
-A task file's [max_rates], as the settings --max-action-change and --initial-action. Local.
-"""
+"""Task files as a kind of simulator: a plant, with the signals, actions and reward that a TOML file names."""
 
 from __future__ import annotations
 
@@ -54,7 +51,7 @@ class TaskFileKind(Kind):
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:
-        """A plant itself is claimed too, so that its user learns of task files."""
+        """Recognise a task file. A bare plant is claimed too, so that its user learns of task files."""
         with contextlib.suppress(OSError):
             if Path(config.env, "system/controlDict").exists():
                 return True
@@ -62,6 +59,7 @@ class TaskFileKind(Kind):
 
     @property
     def path(self) -> Path:
+        """The task file. Raises ConfigError if the environment is a bare plant."""
         if not self.config.is_task_file:
             command = f"gala-mpi inspect {shlex.quote(self.config.env)} > task.toml"
             raise ConfigError.because("env", f"a plant needs a task file; draft one with {command}, and name that")
@@ -69,34 +67,37 @@ class TaskFileKind(Kind):
 
     @property
     def _task(self) -> Task:
-        """The task in the first condition, which evaluations play."""
+        """The task in the first condition, in which evaluations run."""
         return self.task_in(self.conditions()[0])
 
     def task_in(self, condition: Condition) -> Task:
+        """Load the task in a condition. Raises ConfigError."""
         plain = load_task(self.path)
         is_declared = any(one.name == condition.name for one in plain.file.conditions)
         return load_task(self.path, condition) if is_declared or condition.changes else plain
 
     def tasks_in(self, conditions: Iterable[Condition]) -> dict[str, Task]:
+        """Load the task in each condition, by the condition's name."""
         return {one.name: self.task_in(one) for one in conditions}
 
     def changed_parts(self, run: Path, conditions: Iterable[Condition]) -> str:
+        """Name what differs from the run's task, also in these conditions; the empty text if nothing does."""
         return changed_parts(run, load_task(self.path), self.tasks_in(conditions))
 
     def conditions(self) -> list[Condition]:
-        """With those of the file."""
+        """Return the conditions of the settings, together with those of the file."""
         return combined(self.config.condition, self.config.unseen_condition, load_task(self.path).file.conditions)
 
     def check_condition(self, condition: Condition) -> None:
-        """Read the task in it."""
+        """Read the task in a condition, and check its rate limits. Raises ConfigError."""
         try:
-            task = self._as_played(self.task_in(condition))
+            task = self._with_duration(self.task_in(condition))
             check_limited(task, self.config.max_action_change, self.config.initial_action)
         except ValueError as error:
             raise ConfigError.because("env_kwargs", f"in the condition {condition.name}, {error}") from error
 
     def default_settings(self) -> dict[str, Any]:
-        """A worker keeps native code out of the rank, which can then learn while the plant computes."""
+        """Ask for a worker, which keeps native code out of the rank, so that it learns while the plant computes."""
         settings = {"workers": 1, "log_info": (FAILED,)}
         # `check` reports a task that cannot be read.
         with contextlib.suppress(ConfigError):
@@ -116,17 +117,17 @@ class TaskFileKind(Kind):
             remedy = "set values in its [parameters]"
             raise ConfigError.because("env_kwargs", f"a task file takes only {' and '.join(allowed)}; {remedy}")
         try:
-            self._as_played(task)
+            self._with_duration(task)
         except ValueError as error:
             raise ConfigError.because("env_kwargs", str(error)) from error
 
-    def _as_played(self, task: Task) -> Task:
-        """The task, with the duration of --env-kwargs. Raises ValueError."""
+    def _with_duration(self, task: Task) -> Task:
+        """Return the task, with the duration of --env-kwargs. Raises ValueError."""
         options = instance_options(self, Instance())
         return task.lasting(options[DURATION]) if DURATION in options else task
 
     def with_episode_steps(self, steps: int) -> EnvironmentConfig:
-        """The series must be long enough for that, from some of an evaluation's starts."""
+        """Return settings for episodes of `steps` periods, which must fit the series from some of its starts."""
         task = self._task
         duration_s = steps * task.file.timing.period_s
         config = self.config
@@ -144,7 +145,7 @@ class TaskFileKind(Kind):
         return replace(config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
 
     def _starting_within(self, low_s: float, high_s: float) -> EnvironmentConfig:
-        """The settings of the first condition alone, with this range of starts in the series."""
+        """Return the settings of the first condition alone, with this range of starts in the series."""
         first = self.conditions()[0]
         changes = {change.partition("=")[0]: change for change in first.changes}
         changes |= {key: f"{key}={[low_s, high_s]}" for key in ("series.start", "series.evaluation_start")}
@@ -172,7 +173,7 @@ class TaskFileKind(Kind):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
         with about_task(task.file.path):
             substeps = settle_substeps(task, instance)
-        return PlantEnv(self._as_played(task), instance, substeps, record=_record_folder(options))
+        return PlantEnv(self._with_duration(task), instance, substeps, record=_record_folder(options))
 
     def verify(self, instance: Instance) -> list[str]:
         """Compare each distinct plant of the conditions with the user's own."""
@@ -198,7 +199,7 @@ class TaskFileKind(Kind):
         """Read the task in the conditions of training."""
         task = self._task
         trained = list(self.tasks_in(training_conditions(self)).values())
-        periods = self._as_played(task).file.timing.periods
+        periods = self._with_duration(task).file.timing.periods
         ranges = [*task.file.random.values(), *task.file.set_points.values(), task.series_starts(evaluation=True)]
         draws_values = any(low != high for low, high in ranges)
         return EnvInfo.truncated_after(
@@ -225,7 +226,7 @@ class TaskFileKind(Kind):
         return _StoredTask(run, self)
 
     def observes_averages(self) -> bool:
-        """Tell whether `observe` names a signal that also has a mean over the period."""
+        """Return whether `observe` names a signal that also has a mean over the period."""
         file = self._task.file
         names = {reference.name for formula in file.observe for reference in formula.references}
         return not names.isdisjoint(file.model.means)
@@ -278,11 +279,11 @@ def _record_folder(options: dict[str, Any]) -> Path | None:
     return at_home("env_kwargs", Path(str(options[RECORD]))).absolute() if RECORD in options else None
 
 
-rates_log = logging.getLogger(__name__)
-
-
 def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
-    """Both settings, if the task or `config` has a limit. Raises ConfigError if they disagree, or it cannot hold."""
+    """Turn [max_rates] into --max-action-change and --initial-action, if the task or `config` has a limit.
+
+    Raises ConfigError if the two disagree, or if the limit cannot hold.
+    """
     file = task.file
     changes = _changes(task, config.max_action_change)
     if not changes:
@@ -292,7 +293,7 @@ def limit_settings(task: Task, config: EnvironmentConfig) -> dict[str, Any]:
         check_limited(task, changes, initial)
     if config.initial_action not in ((), initial):
         values = " ".join(f"{value:g}" for value in initial)
-        rates_log.warning("the initial action is %s, as in %s; set it in its [parameters]", values, file.path)
+        log.warning("the initial action is %s, as in %s; set it in its [parameters]", values, file.path)
     return {"max_action_change": changes, "initial_action": initial}
 
 

@@ -1,9 +1,7 @@
-"""What a kind of plant must supply so that task files can name it. Local.
+"""What a kind of plant must supply so that task files can name it, and helpers for its drafts of such files.
 
 A kind is a `PlantModel`, listed in `PLANTS` under the name of its section. It knows only its variables and how to
 advance in time. Episodes, formulas, series, drawn values and the cost of a failure are the same for all kinds.
-
-What the drafts of task files share: TOML in which a plant's names stay text. Local.
 """
 
 from __future__ import annotations
@@ -114,17 +112,18 @@ class Plant(ABC):
 
     @abstractmethod
     def read(self) -> list[float]:
-        """The outputs now."""
+        """Read the current outputs."""
 
     def add_calls(self, count: int) -> None:
-        """If the model has `step_limits`: from the next start on, begin each solver step with very short ones.
+        """Begin each solver step with `count` very short ones, from the next start on.
 
-        A plant that draws random numbers at each call then draws others. One that cannot vary its step does nothing.
+        Only a model with `step_limits` needs this. A plant that draws random numbers at each call then draws others.
+        One that cannot vary its step does nothing.
         """
         raise TypeError(f"{type(self).__name__} controls its own steps")
 
     def record(self, folder: Path) -> None:
-        """If the model `can_record`: keep what the first episode writes in `folder`, unless that exists by then."""
+        """Keep what the first episode writes in `folder`, unless that exists by then. See `can_record`."""
         raise TypeError(f"{type(self).__name__} records nothing")
 
     @abstractmethod
@@ -169,16 +168,23 @@ class PlantModel(ABC):
         return None
 
     def files(self) -> list[Path]:
-        """The files that describe it."""
+        """Return the files that describe it."""
         return [self.path]
 
     @abstractmethod
     def digest(self) -> str:
-        """A hash of its files, by which a resumed run notices that the plant has changed."""
+        """Return a hash of its files, by which a resumed run notices that the plant has changed."""
 
     @abstractmethod
     def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
-        """A simulator that takes these `inputs` and reads these `outputs`. Raises ValueError if none can be made."""
+        """Make a simulator. Raises ValueError if that is impossible.
+
+        Args:
+            inputs: The variables that `Plant.start` and `Plant.advance` set, in the order of their values.
+            outputs: The variables that `Plant.read` returns, in this order.
+            timing: The episode and its solver steps.
+            instance: Which simulator of the job this is, and its folder.
+        """
 
     def verify(self, timing: Timing, instance: Instance) -> list[str]:
         """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
@@ -190,26 +196,29 @@ class PlantModel(ABC):
     @classmethod
     @abstractmethod
     def draft(cls, path: Path) -> str | None:
-        """A commented task file for the plant at `path`, or None if that is of another kind. Raises ValueError."""
+        """Return a commented task file for the plant at `path`, or None if that is of another kind.
+
+        Raises ValueError.
+        """
 
 
 def plant_kind(name: str) -> type[PlantModel]:
-    """The class of one of `PLANTS`."""
+    """Return the class of one of `PLANTS`."""
     module, _, attribute = PLANTS[name].partition(":")
     kind: type[PlantModel] = getattr(importlib.import_module(module), attribute)
     return kind
 
 
 def joined(*sections: Iterable[str]) -> str:
-    """The lines of all sections, with an empty one between them. No name can end a line or a comment."""
+    """Join the lines of a draft's sections, with an empty one between them. No name can end a line or a comment."""
     return "\n\n".join("\n".join(map(printable, lines)) for lines in sections)
 
 
 def as_key(name: str) -> str:
-    """A name as a key, in quotes if it needs them."""
+    """Write a name as a key of TOML, in quotes if it needs them."""
     return name if re.fullmatch("[A-Za-z0-9_-]+", name) else quoted(name)
 
 
 def quoted(text: str) -> str:
-    """A text as a string."""
+    """Write a text as a string of TOML."""
     return json.dumps(text, ensure_ascii=False)

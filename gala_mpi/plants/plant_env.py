@@ -1,4 +1,4 @@
-"""A task as a Gymnasium environment: episodes, drawn values, series, formulas and failures. Local."""
+"""A task as a Gymnasium environment: episodes, drawn values, series, formulas and failures."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return np.array(self._observation), {}
 
     def step(self, action: Array) -> tuple[Array, float, bool, bool, dict[str, Any]]:
-        """Play one period. Raises TaskError if a formula is undefined."""
+        """Simulate one period. Raises TaskError if a formula is undefined."""
         actions = self._allowed(np.asarray(action, np.float64).ravel().tolist())
         try:
             ended = self._advance(actions)
@@ -166,7 +166,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return start_s + between_s if start_s > first[1] else start_s
 
     def _allowed(self, wanted: Sequence[float]) -> list[float]:
-        """The actions within their bounds, and rounded where the plant takes whole numbers."""
+        """Return the actions within their bounds, and rounded where the plant takes whole numbers."""
         actions = [
             low if value < low else high if value > high else value
             for value, (low, high) in zip(wanted, self._bounds, strict=True)
@@ -188,7 +188,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return self._plant.advance(inputs)
 
     def _values(self, actions: list[float]) -> list[float]:
-        """The list that formulas read, in the order of `Task.positions`. It joins the history."""
+        """Return the list that formulas read, in the order of `Task.positions`. It joins the history."""
         outputs = self._plant.read()
         if not math.hypot(*outputs) < LARGEST_SIGNAL:
             for name, value in zip(self.task.outputs, outputs, strict=True):
@@ -205,7 +205,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return values
 
     def _evaluate(self, values: list[float], *, rewarded: bool) -> tuple[list[float], float, bool]:
-        """The observation and, after an action, the reward and whether `end_when` holds."""
+        """Return the observation and, after an action, the reward and whether `end_when` holds."""
         file = self.task.file
         try:
             if rewarded and self._fail_when and self._fail_when(values):
@@ -223,7 +223,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         return observation, reward, ends
 
     def _undefined(self, formulas: Sequence[Formula | None], values: list[float]) -> str:
-        """Which of the formulas is undefined, and for which values."""
+        """Return which of the formulas is undefined, and for which values."""
         positions = self.task.positions
         for formula in filter(None, formulas):
             try:

@@ -53,7 +53,7 @@ def wrong(label: str, value: object, expected: str) -> ValueError:
 
 
 def is_whole(count: float) -> bool:
-    """Tell whether a ratio of two times is a whole number, up to their rounding."""
+    """Return whether a ratio of two times is a whole number, up to their rounding."""
     return math.isfinite(count) and math.isclose(count, round(count), rel_tol=ROUNDING)
 
 

@@ -18,7 +18,7 @@ from gala_mpi.plants.sections import ExistingPath, Range, Seconds, Section, Text
 
 # Times this close, as a share of the file's span, are the same: 3 * 0.3 must not fall short of a row at 0.9.
 ROUNDING = 1e-12
-# If this share of the rows is evenly spaced, the file is a record, in which a step so many times as long is a gap.
+# If this share of the rows is evenly spaced, the file is a record, in which a step of GAP_STEPS usual ones is a gap.
 EVEN_SHARE = 0.75
 GAP_STEPS = 5
 # Clocks are changed early on a Sunday in one of these months.
@@ -40,7 +40,7 @@ class SeriesSection(Section, frozen=True):
 
 
 class Series:
-    """Those columns of a series' file that have one of the `wanted` names. Errors are ValueError.
+    """A series' times, and the columns that have one of the `wanted` names. Errors are ValueError.
 
     Attributes:
         units: The unit of each column beside the time, by name. It may be empty.
@@ -78,7 +78,7 @@ class Series:
         self._slack_s = ROUNDING * (self._times[-1] - self._times[0])
 
     def digest(self) -> str:
-        """A hash of the numbers in use, which stays the same if the file is only saved in another way."""
+        """Return a hash of the numbers in use, which stays the same if the file is only saved in another way."""
         digest = hashlib.sha256(array("d", [self._holds]) + self._times)
         for name in sorted(self.columns):
             digest.update(self.columns[name])
@@ -90,7 +90,7 @@ class Series:
         return self._times[-1]
 
     def starts(self, before_s: float, after_s: float, *, evaluation: bool) -> Range:
-        """The range of an episode's start, if it needs values from so long before that until so long after it."""
+        """Return the range of an episode's start, if it needs values from `before_s` before to `after_s` after."""
         earliest = self._times[0] + before_s
         latest = self.end_s - after_s
         if latest + self._slack_s < earliest:
@@ -135,7 +135,7 @@ class Series:
             )
 
     def reader(self, name: str, *, whole: bool = False) -> Callable[[float], float]:
-        """A column as a function of the file's time. A `whole` number is held, whatever the interpolation.
+        """Return a column as a function of the file's time. A `whole` number is held, whatever the interpolation.
 
         Of two rows with the same time, the second holds from then on.
         """

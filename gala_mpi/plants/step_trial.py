@@ -1,9 +1,7 @@
 """The trial that finds a solver step at which a task's plant has converged.
 
 Some plants take one explicit step, however long, and give wrong numbers without any error. Any plant holds the values
-of a series during a step. So the same episodes are played with ever shorter steps, until that changes nothing more.
-
-The plant as the trial of the solver step calls it: each call has its own deadline, and says where it is.
+of a series during a step. So the same episodes are run with ever shorter steps, until that changes nothing more.
 """
 
 from __future__ import annotations
@@ -28,7 +26,10 @@ PARTS_OF_PERIOD = 4
 
 
 class TrialPlant(Plant):
-    """Opens a task's plant with another timing, and passes each call on. It must be able to take part of a period."""
+    """A task's plant with another timing, each of whose calls has its own deadline and says where it is.
+
+    The plant must be able to advance by a part of a period.
+    """
 
     def __init__(self, task: Task, timing: Timing, instance: Instance) -> None:
         self._name = task.file.model.path.name
@@ -78,7 +79,7 @@ class TrialPlant(Plant):
 PERIODS = 40
 PERIODS_PER_EPISODE = 20
 MOST_EPISODES = 8
-# A slow plant plays each solver step only for this time, but for at least these periods.
+# A slow plant runs each solver step only for this time, but for at least these periods.
 RESPONSE_S = 5.0
 LEAST_PERIODS = 6
 # Refinement ends after this time, or after this multiple of what the first comparison took, whichever is later.
@@ -116,7 +117,7 @@ class _Response:
     is_cut: bool
 
     def distance(self, other: _Response) -> Array | None:
-        """Return each signal's largest difference, as far as both were played; None if their episodes end apart."""
+        """Return each signal's largest difference, as far as both ran; None if their episodes end apart."""
         rows = min((len(one.episodes) for one in (self, other) if one.is_cut), default=None)
         if not self.episodes or self.episodes[:rows] != other.episodes[:rows]:
             return None
@@ -212,7 +213,7 @@ def _refinements(least: int, most: int | None) -> Iterator[int]:
 
 
 class _Trial:
-    """Plays a task with different numbers of solver steps in a period."""
+    """Runs a task with different numbers of solver steps in a period."""
 
     def __init__(self, task: Task, instance: Instance) -> None:
         self._task = task
@@ -229,7 +230,7 @@ class _Trial:
         return self._calls_for_noise is not None
 
     def survives(self, substeps: int) -> bool:
-        """Tell whether the plant gets through any period."""
+        """Return whether the plant gets through any period."""
         return bool(self._response(substeps).episodes)
 
     def disagreement(self, coarse: int, fine: int, tolerance: float) -> str:
@@ -251,22 +252,22 @@ class _Trial:
         return f"{labels[worst]} changes by up to {differences[worst]:.3g}, while it varies by {ranges[worst]:.3g}"
 
     def ignores_step_length(self) -> bool:
-        """Tell whether some output moves alike in very short steps and in still shorter ones."""
+        """Return whether some output moves alike in very short steps and in still shorter ones."""
         step_s = self._task.file.timing.step_s
         try:
-            short = self._outputs_in_steps_of(1e-3 * step_s, 8)
-            shorter = self._outputs_in_steps_of(1e-4 * step_s, 8)
+            short = self._sample_outputs(1e-3 * step_s, 8)
+            shorter = self._sample_outputs(1e-4 * step_s, 8)
             movement = np.ptp(short, axis=0)
             moves = movement > 1e-9 * np.abs(short).max(axis=0)
             moves_alike = moves & (np.abs(short - shorter).max(axis=0) < 0.01 * movement)
             if not moves_alike.any():
                 return False
             # So does an output that only has seeded noise.
-            return not all(map(_is_white_noise, self._outputs_in_steps_of(1e-3 * step_s, 42).T[moves_alike]))
+            return not all(map(_is_white_noise, self._sample_outputs(1e-3 * step_s, 42).T[moves_alike]))
         except (PlantFailedError, SimulatorError):
             return False
 
-    def _outputs_in_steps_of(self, step_s: float, steps: int) -> Array:
+    def _sample_outputs(self, step_s: float, steps: int) -> Array:
         """Take some steps with constant inputs, and return a row of outputs for each."""
         task = self._task
         file = task.file
@@ -343,7 +344,7 @@ class _Trial:
 
 
 def _is_white_noise(values: Array) -> bool:
-    """Tell whether a sequence keeps scattering, with no memory: von Neumann's ratio is then near 2."""
+    """Return whether a sequence keeps scattering, with no memory: von Neumann's ratio is then near 2."""
     early, late = np.array_split(values, 2)
     return bool(late.std() > 0.3 * early.std() and 1 < np.mean(np.diff(values) ** 2) / values.var() < 3)
 

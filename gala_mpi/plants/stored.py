@@ -167,7 +167,7 @@ def _find_or_keep(task: Task, limits: StepLimits, instance: Instance) -> int:
 
 
 def _began_without_trial(run: Path) -> bool:
-    """Tell by the configuration of the run's first start, which no resume changes."""
+    """Return whether a run predates the trial, by its first start's configuration, which no resume changes."""
     try:
         document = tomllib.loads(read_file(run / "config.toml", LARGEST_CONFIG_BYTES).decode())
         return bool(document.get("format", 1) < CONFIG_FORMAT_WITH_TRIAL)

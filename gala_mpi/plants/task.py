@@ -1,9 +1,4 @@
-"""The part of a task's reward that follows from what a policy sees and does, for a learner that imagines steps. Local.
-
-Observations and the reward are computed from the same values, those at a period's end. So a signal in the reward is the
-next observation's.
-
-A task's names, resolved against its plant and its series. Local.
+"""A task's names, resolved against its plant and its series, and the part of its reward that a policy can compute.
 
 Formulas read one list of values. It holds, in this order: the plant's outputs, the actions, the set points, the time,
 the series' values, and earlier values of any of the first four.
@@ -51,9 +46,9 @@ _loaded: dict[tuple[Path, Condition | None], tuple[object, Task]] = {}
 
 
 def load_task(path: Path, condition: Condition | None = None) -> Task:
-    """The task in a file, as it is or in a condition. A process reads it again only if one of its files has changed.
+    """Load the task in a file, as it is or in a condition. Raises ConfigError.
 
-    Raises ConfigError.
+    A process reads it again only if one of its files has changed.
     """
     key = path.absolute(), condition
     with about_task(path):
@@ -71,8 +66,8 @@ def load_task(path: Path, condition: Condition | None = None) -> Task:
 
 def _versions(file: TaskFile) -> list[tuple[int, int, int]]:
     paths = [file.path, *file.model.files(), *([file.series.path] if file.series else [])]
-    found = [path.stat() for path in paths if path.exists()]
-    return [(about.st_ino, about.st_size, about.st_ctime_ns) for about in found]
+    stats = [path.stat() for path in paths if path.exists()]
+    return [(about.st_ino, about.st_size, about.st_ctime_ns) for about in stats]
 
 
 class Task:
@@ -110,7 +105,7 @@ class Task:
         self._check_series_length()
 
     def lasting(self, duration: object) -> Task:
-        """The task with another duration, given as in its file, for playing only. Raises ValueError."""
+        """Return the task with another duration, given as in its file, for its episodes only. Raises ValueError."""
         periods = as_seconds("duration", duration) / self.file.timing.period_s
         if not is_whole(periods) or not 1 <= round(periods) <= MOST_STEPS["duration"]:
             raise wrong("duration", duration, f"a multiple of the period, {self.file.timing.period_s:g} s")
@@ -137,7 +132,7 @@ class Task:
         return -min(shifts), self.file.timing.total_s + max(shifts)
 
     def series_starts(self, *, evaluation: bool) -> tuple[float, float]:
-        """The range of the series' time at which an episode's warm-up starts, as the task file gives it."""
+        """Return the range of the series' time at which an episode's warm-up starts, as the task file gives it."""
         if self.file.series is None:
             return 0.0, 0.0
         return self.file.series.starts(*self._reach_s, evaluation=evaluation)
@@ -161,7 +156,7 @@ class Task:
         return self.file.series.reader(name, whole=name in self.driven and self.variables[name].type == "integer")
 
     def starts_fitting(self, duration_s: float) -> tuple[float, float] | None:
-        """The part of an evaluation's `series_starts` from which so long an episode fits the series, if any."""
+        """Return the part of an evaluation's `series_starts` from which so long an episode fits the series, if any."""
         if self.file.series is None:
             return None
         timing = self.file.timing
@@ -176,7 +171,7 @@ class Task:
         return self.file.model.holds_out or self.series_starts(evaluation=True) != self.series_starts(evaluation=False)
 
     def unit(self, name: str) -> str:
-        """A signal's unit, or the empty text."""
+        """Return a signal's unit, or the empty text."""
         if name == TIME:
             return "s"
         return self._columns.get(name) or (self.variables[name].unit if name in self.variables else "")
@@ -205,7 +200,7 @@ class Task:
         return min(max(value, low), high)
 
     def warnings(self) -> Iterator[str]:
-        """What is allowed, but probably not meant."""
+        """Yield a line for each thing that is allowed, but probably not meant."""
         for name in self._unset_inputs:
             yield (
                 f"the input {name} stays at {self.variables[name].start:g}; list it in [actions] or [parameters], or "
@@ -351,7 +346,7 @@ def _check_column(series: Series, name: str, variable: Variable) -> None:
 def _plain_unit(unit: str) -> str:
     """Spell a unit so that W/m^2 and W m-2 are the same, but not mW and MW."""
     text = unicodedata.normalize("NFKC", unit).replace("\u2212", "-").replace("\u00b0", "deg").replace("\u03bc", "u")
-    text = re.sub(r"[ .*\u00b7]([A-Za-z]+)\^?-([1-9])", lambda found: f"/{found[1]}{found[2].strip('1')}", text)
+    text = re.sub(r"[ .*\u00b7]([A-Za-z]+)\^?-([1-9])", lambda power: f"/{power[1]}{power[2].strip('1')}", text)
     text = re.sub(r"M(?=W|Pa|J|V|N|Hz)", "mega", re.sub(r"[ _.*^()\u00b7]", "", text)).lower()
     return UNIT_SPELLINGS.get(text) or "/".join(UNIT_SPELLINGS.get(part, part) for part in text.split("/"))
 
@@ -372,10 +367,14 @@ JUMPING = (*COMPARISONS, "and", "or", "not")
 
 
 def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
-    """Return the summands of the task's reward that a window of `config`'s history and an action determine."""
+    """Return the summands of the task's reward that a window of `config`'s history and an action determine.
+
+    They serve a learner that imagines steps. Observations and the reward are computed from the same values, those at a
+    period's end. So a signal in the reward is the next observation's.
+    """
     translation = _Translation(task, config)
     term, is_whole = translation.of(task.file.reward.tree)
-    obstacle = "" if is_whole else translation.obstacle()
+    obstacle = "" if is_whole else translation.explain()
     # Stored rewards can confirm only a whole formula.
     if not is_whole and (config.wrapper or term is None or not leaves(term)):
         term = None
@@ -393,7 +392,7 @@ class _Translation:
         self._is_limited = bool(config.max_action_change)
         self._missing: list[Reference] = []
 
-    def obstacle(self) -> str:
+    def explain(self) -> str:
         """Say what would make the whole formula known."""
         if not self._missing:
             return "a comparison has no gradient, so write it with min, max or clip"
@@ -441,7 +440,10 @@ class _Translation:
         return float(self._task.parameters.get(name, variable.start))
 
     def _action(self, reference: Reference) -> Term | None:
-        """The plant takes an integer rounded, and a correction added to the action of the base controller."""
+        """Return the term of an action as the plant takes it, with any base controller's part.
+
+        An integer has none, since the plant takes it rounded.
+        """
         actions = self._task.file.actions
         age = round(-reference.shift_s / self._task.file.timing.period_s)
         if reference.name not in actions or self._task.variables[reference.name].type == "integer":
@@ -469,7 +471,7 @@ class _Translation:
 
 
 def _distributes(name: str, parts: list[tuple[Term | None, bool]]) -> bool:
-    """Whether the operation on known summands gives a summand of its result: a sum does, and a constant factor."""
+    """Return whether known summands give a summand of the result, as in a sum or with a constant factor."""
     if name not in ("*", "/"):
         return name in ("+", "-", "negative")
     known = [(term, is_whole) for term, is_whole in parts if term is not None]

@@ -1,6 +1,6 @@
 """The reader of task files. It checks each value by itself, and `Task` checks the names against the plant.
 
-The operating conditions of a task file: sections whose keys go over the file's own. Errors are ValueError. Local.
+An operating condition is a section whose keys go over the file's own. Errors are ValueError.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ HELD_OUT = "evaluation_"
 
 
 def declared_conditions(top: Mapping[str, Any]) -> list[Condition]:
-    """The conditions that the file names."""
+    """Return the conditions that the file names."""
     conditions: dict[str, Condition] = {}
     for title, unseen in CONDITION_SECTIONS.items():
         for name, changes in as_table(title, top.get(title, {})).items():
@@ -69,7 +69,7 @@ def declared_conditions(top: Mapping[str, Any]) -> list[Condition]:
 
 
 def changed_values(top: Mapping[str, Any], condition: Condition) -> dict[str, Any]:
-    """The file's values in a condition: with the changes of its section, if any, and then with its own."""
+    """Return the file's values in a condition: with the changes of its section, if any, and then with its own."""
     values = copy.deepcopy(dict(top))
     values |= {title: flatten_names(title, top.get(title, {})) for title in NAMED}
     changes = [one for title in CONDITION_SECTIONS for one in _leaves(top.get(title, {}).get(condition.name, {}))]
@@ -86,7 +86,7 @@ def changed_values(top: Mapping[str, Any], condition: Condition) -> dict[str, An
 
 
 def _leaves(table: Mapping[str, Any]) -> Iterator[tuple[list[str], Any]]:
-    """Each value that is no table, with the keys that lead to it."""
+    """Yield each value that is no table, with the keys that lead to it."""
     for key, value in table.items():
         if isinstance(value, dict):
             yield from (([key, *path], leaf) for path, leaf in _leaves(value))
@@ -130,7 +130,7 @@ def _change(values: dict[str, Any], path: list[str], value: Any) -> None:
 
 def _change_section(section: dict[str, Any], path: list[str], value: Any) -> None:
     path = [_plain(path[0]), *path[1:]]
-    # An evaluation would otherwise play the file's own snapshots or series, and not the condition's.
+    # An evaluation would otherwise use the file's own snapshots or series, and not the condition's.
     section.pop(HELD_OUT + path[0], None)
     for key in path[:-1]:
         section = section.setdefault(key, {})

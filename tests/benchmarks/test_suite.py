@@ -56,12 +56,12 @@ def in_process(monkeypatch, capsys, tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name, task in TASKS.items() if task.controller])
 def test_no_control_scores_0_and_the_controller_1(name, tmp_path):
-    runs = [judge_untrained(replace(RUN, task=name, player=player), tmp_path) for player in (NO_CONTROL, CONTROLLER)]
+    runs = [judge_untrained(replace(RUN, task=name, method=method), tmp_path) for method in (NO_CONTROL, CONTROLLER)]
     assert [run.score for run in runs] == pytest.approx([0, 1], abs=0.002)
 
 
 def test_the_scores_of_the_plants_rest_on_the_stored_returns():
-    scores = {(run.player, run.task): run.score for run in read(RESULTS / "plants.jsonl")}
+    scores = {(run.method, run.task): run.score for run in read(RESULTS / "plants.jsonl")}
     assert all([scores[NO_CONTROL, name], scores[CONTROLLER, name]] == [0, 1] for name in PLANTS)
 
 
@@ -73,7 +73,7 @@ def test_a_grid_has_all_combinations_but_not_of_keys_that_go_together(tmp_path):
         gamma = [0.5, 0.6]
         size = [{ ranks = 2, total_steps = 10 }, { ranks = 4, total_steps = 20 }]
         [[grid]]
-        player = "sb3-a2c"
+        method = "sb3-a2c"
         ranks = [2, 4]
     """
     *ours, peer = read_list(write_list(tmp_path, text))
@@ -90,11 +90,11 @@ def test_a_grid_has_all_combinations_but_not_of_keys_that_go_together(tmp_path):
         ('task = "heatr"', "no task 'heatr'"),
         ('task = "CartPole-v1"', "set total_steps"),
         ('task = "heater", ranks = 0', "ranks"),
-        ('task = "heater", player = "x"', "no player 'x'"),
+        ('task = "heater", method = "x"', "no method 'x'"),
         ('task = "heater", out = "x"', "the runner sets out"),
         ('task = "heater", label = "a", gamma = [0.5, 0.6]', "its own label"),
-        ('task = "heater", player = "mbpo", gamma = 0.5', "takes no gamma"),
-        ('task = "heater", player = "sb3-a2c"', "cannot run on heater"),
+        ('task = "heater", method = "mbpo", gamma = 0.5', "takes no gamma"),
+        ('task = "heater", method = "sb3-a2c"', "cannot run on heater"),
         ('task = "vessel", points = 3', "leave out points"),
     ],
 )
@@ -111,7 +111,7 @@ def test_a_list_has_exactly_the_published_runs(name):
 
 def test_the_lists_name_settings_that_exist():
     settings = {}
-    for run in (run for name in list_names() for run in read_list(name) if run.player == OURS):
+    for run in (run for name in list_names() for run in read_list(name) if run.method == OURS):
         settings |= run.settings
     flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in settings.items()]
     assert parse_options("train", [flag.replace("_", "-") for flag in flags])
@@ -191,7 +191,7 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
             { label = "handed", first = { total_steps = 128, batch_steps = 32 }, first_as = "base_controller" },
             { label = "chain", preempt_steps = 100 },
             { label = "compared", task = "comparedheater" },
-            { label = "auto", player = "auto-choice", task = "frozenlake" },
+            { label = "auto", method = "auto-choice", task = "frozenlake" },
         ]
     """
     path = write_list(tmp_path, text)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gala_mpi.train.jobs.retry import Action, Observation, Phase, RetryPolicy, State, answer, main
+from gala_mpi.train.jobs.retry import JobAction, Observation, Phase, RetryPolicy, State, answer, main
 
 RUNNING = {"out": "run", "job_state": "RUNNING", "job_restarts": 0}
 SILENT = {"job_state": "", "job_restarts": None}
@@ -122,18 +122,18 @@ def test_no_sequence_of_failures_gets_more_than_three_starts_without_progress():
         state, seen, starts = State(), dict(STOPPED), 0
         for _ in range(30):
             action = decide(state, **seen)
-            if action == Action.START:
+            if action == JobAction.START:
                 starts += 1
                 seen |= {"launched": chance.choice([0, 1, 15, 137]), "warned": chance.random() < 0.3}
                 seen |= {"run_state": "killed", "run_segment": seen["run_segment"] + chance.randrange(2)}
                 seen["nodes_answer"] = None
-            elif action == Action.PROBE:
+            elif action == JobAction.PROBE:
                 seen["nodes_answer"] = chance.random() < 0.5
-            elif action == Action.REQUEUE:
+            elif action == JobAction.REQUEUE:
                 state, seen["warned"] = State(state.idle, state.idle_at), False
-            elif action == Action.RETURN:
+            elif action == JobAction.RETURN:
                 break
-        assert action == Action.RETURN and state.code != 0
+        assert action == JobAction.RETURN and state.code != 0
         counts.add(starts)
     assert counts == {1, 2, 3}
 

@@ -3,7 +3,7 @@
     python benchmarks/learning/suite --ranks 1 8 --peer
     python benchmarks/learning/suite --ranks 32 --exchange gossip allreduce --tasks gantry heater
     python benchmarks/learning/suite --ranks 1 --label small-batches --settings '{"minibatches": 32}'
-    python benchmarks/learning/suite plants --where task=cstr task=motor player=gala-mpi
+    python benchmarks/learning/suite plants --where task=cstr task=motor method=gala-mpi
     python benchmarks/learning/suite my-sweep.toml --at-once 2 --figure curves.png
 
 The runs come from the flags, by default on 11 cheap tuning tasks, or from a list: suite/grids.py says how to write one.
@@ -85,7 +85,7 @@ def runs_from_flags(args: argparse.Namespace) -> list[Run]:
     grids = [{"ranks": args.ranks, "exchange": args.exchange, **shared, "label": args.label + suffix}]
     if args.peer:
         label = args.peer + suffix if args.peer == STABLE_BASELINES else args.peer
-        grids.append({**shared, "player": args.peer, "label": label})
+        grids.append({**shared, "method": args.peer, "label": label})
     return expand(grids, {"settings": [args.settings]})
 
 

@@ -16,9 +16,9 @@ that is an array. Tables in an array hold keys that go together, and the array's
     size = [{ ranks = 2, total_steps = 80_000 }, { ranks = 4, total_steps = 160_000 }]
 
 A key is one of `DEFAULTS`, one of `results.Procedure`, or else a keyword of `gala_mpi.train`. A task is one of
-`tasks`, a group of them, or any Gymnasium id, which is then judged by its training episodes. A player is "gala-mpi",
+`tasks`, a group of them, or any Gymnasium id, which is then judged by its training episodes. A method is "gala-mpi",
 "no-control", "controller", "auto-choice" or one of `peers.PEERS`. Only gala-mpi's runs get the keywords in [common],
-but peers get its `total_steps`. Without a label, a run is named by its player and the keys that its grid sets.
+but peers get its `total_steps`. Without a label, a run is named by its method and the keys that its grid sets.
 
 Runs come in the order of the file, and within a grid the first array changes slowest: put `seed` first, and a list
 that is interrupted has whole seeds. SAC and the model-based learner skip tasks with discrete actions.
@@ -45,7 +45,7 @@ DEFAULTS: dict[str, Any] = {
     "ranks": 1,
     "exchange": "gossip",
     "budget_factor": 1.0,
-    "player": OURS,
+    "method": OURS,
     "label": "",
     "environment": {},
 }
@@ -108,24 +108,24 @@ def _make_run(values: dict[str, Any], own_keys: list[str]) -> Run:
     fields = {name: values.get(name, default) for name, default in DEFAULTS.items()}
     procedure = {name: value for name, value in values.items() if name in Procedure.__struct_fields__}
     settings = {name: value for name, value in values.items() if name not in fields | procedure}
-    player = fields["player"]
+    method = fields["method"]
     if reserved := RESERVED & settings.keys():
         raise ValueError(f"the runner sets {min(reserved)} itself; name a task, and leave that out")
-    if player == OURS:
+    if method == OURS:
         if fields["ranks"] == 1:
             fields["exchange"] = "gossip"
-    elif player in UNTRAINED:
+    elif method in UNTRAINED:
         fields |= {"ranks": 1, "exchange": "none", "seed": 0}
         settings = {name: value for name, value in settings.items() if name in own_keys}
-    elif player in PEERS:
+    elif method in PEERS:
         fields |= {"ranks": 1, "exchange": "none"}
         if unused := (settings.keys() & own_keys) - PEER_SETTINGS:
-            raise ValueError(f"{player} takes no {min(unused)}; give the peers a grid of their own")
+            raise ValueError(f"{method} takes no {min(unused)}; give the peers a grid of their own")
         settings = {name: value for name, value in settings.items() if name in own_keys or name == "total_steps"}
     else:
-        raise ValueError(f"there is no player {player!r}; choose from {', '.join([OURS, *UNTRAINED, *PEERS])}")
+        raise ValueError(f"there is no method {method!r}; choose from {', '.join([OURS, *UNTRAINED, *PEERS])}")
     if not fields["label"]:
-        words = [] if player == OURS else [player]
+        words = [] if method == OURS else [method]
         words += [f"{name}={values[name]}" for name in own_keys if name not in fields]
         fields["label"] = " ".join(words) or "default"
     try:
@@ -142,13 +142,13 @@ def _check(run: Run) -> None:
     for other in (run.procedure.trained_on, run.procedure.first.get("task")):
         find_task(other or run.task)
     steps = run.settings.get("total_steps", task.steps)
-    if run.player not in UNTRAINED and (type(steps) is not int or steps < 1):
+    if run.method not in UNTRAINED and (type(steps) is not int or steps < 1):
         raise ValueError(f"{run.task} needs a budget; set total_steps to a whole number above 0")
     if task.judge != "suite" and (run.procedure.points > 1 or run.procedure.goal is not None):
         raise ValueError(f"{run.task} has an evaluation of its own; leave out points and goal")
-    if run.player in PEERS:
-        is_possible = task.judge == PEERS[run.player].judge
+    if run.method in PEERS:
+        is_possible = task.judge == PEERS[run.method].judge
     else:
-        is_possible = run.player == OURS or task.judge in ("suite", "eval")
+        is_possible = run.method == OURS or task.judge in ("suite", "eval")
     if not is_possible:
-        raise ValueError(f"{run.player} cannot run on {run.task}; give it a grid with other tasks")
+        raise ValueError(f"{run.method} cannot run on {run.task}; give it a grid with other tasks")

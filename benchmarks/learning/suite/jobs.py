@@ -56,18 +56,18 @@ def our_version(preset: str = "ppo") -> str:
 
 
 def with_version(run: Run) -> Run:
-    """Return a planned run with the version of its player. Raises ValueError if that is not installed."""
-    if run.player in PEERS:
-        package = PEERS[run.player].package
+    """Return a planned run with the version of its method. Raises ValueError if that is not installed."""
+    if run.method in PEERS:
+        package = PEERS[run.method].package
         try:
             return replace(run, version=metadata.version(package))
         except metadata.PackageNotFoundError:
             remedy = "install the extra peers, or put the packages of benchmarks/speed/peers/setup.sh in PYTHONPATH"
-            raise ValueError(f"{run.player} needs {package}; {remedy}") from None
-    if run.player not in (OURS, AUTO_CHOICE):
+            raise ValueError(f"{run.method} needs {package}; {remedy}") from None
+    if run.method not in (OURS, AUTO_CHOICE):
         return run
     # The environment decides the default preset of a game.
-    default = "" if run.player == AUTO_CHOICE or find_task(run.task).judge == "training" else "ppo"
+    default = "" if run.method == AUTO_CHOICE or find_task(run.task).judge == "training" else "ppo"
     return replace(run, version=our_version(run.settings.get("preset", run.settings.get("algorithm", default))))
 
 
@@ -189,8 +189,8 @@ class _Queue:
 def _first_batch(runs: Sequence[Run]) -> list[Run]:
     """Return the leading runs that can share a launch."""
     first = runs[0]
-    alike = (first.ranks, first.player, first.environment)
-    return list(takewhile(lambda run: (run.ranks, run.player, run.environment) == alike, runs))
+    alike = (first.ranks, first.method, first.environment)
+    return list(takewhile(lambda run: (run.ranks, run.method, run.environment) == alike, runs))
 
 
 def _allowed_s(run: Run) -> float:

@@ -128,7 +128,7 @@ def judge_untrained(run: Run, built: Path) -> Run:
     """Return the result of no control, or of a controller, of which each episode has its own."""
     task = find_task(run.task)
     name = run.procedure.controller or task.controller
-    if run.player != NO_CONTROL and not name:
+    if run.method != NO_CONTROL and not name:
         raise gala_mpi.UsageError(f'{run.task} has no controller; name one, as in controller = "module:name"')
 
     def make_controller() -> Any:
@@ -137,10 +137,10 @@ def judge_untrained(run: Run, built: Path) -> Run:
 
     if task.judge == "eval":
         # A baseline may also be a constant action.
-        control = "zero" if run.player == NO_CONTROL else make_controller() if run.settings else name
+        control = "zero" if run.method == NO_CONTROL else make_controller() if run.settings else name
         evaluation = gala_mpi.evaluate(baseline=[control], **task.keywords(built))
         return replace(run, mean_return=evaluation.mean_return)
-    if run.player == NO_CONTROL:
+    if run.method == NO_CONTROL:
         return replace(run, mean_return=baseline(task, built))
     controllers = [make_controller() for _ in range(task.episodes)]
 

@@ -52,7 +52,7 @@ class CaseStudy:
     relative_noise: float
 
     def parameters(self) -> dict[str, Any]:
-        """In PC-Gym's words, for a plant without noise that shows its state in its own units."""
+        """Return PC-Gym's parameters for a plant without noise that shows its state in its own units."""
         return {
             "model": self.model,
             "N": PROCESS_SAMPLES,
@@ -125,18 +125,18 @@ class Process(gymnasium.Env[Array, Array]):
 
 
 def cstr() -> Env:
-    """A stirred reactor, whose cooling is to make a concentration follow its set point."""
+    """Make a stirred reactor, whose cooling is to make a concentration follow its set point."""
     return Process("cstr")
 
 
 def fourtank() -> Env:
-    """Two pumps feed four coupled tanks, of which two have set points."""
+    """Make four coupled tanks that two pumps feed. Two of the tanks have set points."""
     return Process("fourtank")
 
 
 @functools.cache
 def _nmpc_actions(name: str) -> list[Array]:
-    """Play an episode. The oracle's own loop fails under today's NumPy, and begins with the last set point."""
+    """Run an episode. The oracle's own loop fails under today's NumPy, and begins with the last set point."""
     study = CASE_STUDIES[name]
     low, high = np.array(study.action_ranges).T
     make_env = package("pcgym").make_env
@@ -229,7 +229,7 @@ def _bare_motor() -> Any:
 
 
 def motor() -> Env:
-    """The currents of a synchronous motor are to follow their references. An over-current ends the episode."""
+    """Make a synchronous motor whose currents are to follow references. An over-current ends the episode."""
     return FlattenObservation(TimeLimit(_bare_motor(), MOTOR_STEPS))
 
 

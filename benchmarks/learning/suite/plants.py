@@ -16,7 +16,7 @@ Array = npt.NDArray[Any]
 
 
 def saturated(action: npt.ArrayLike) -> Array:
-    """Within the bounds of an actuator."""
+    """Clip an action to the bounds of an actuator."""
     return np.asarray(np.clip(action, -1, 1))
 
 

@@ -19,7 +19,7 @@ from suite.plants import Array, Design, Heater, Plant
 
 @contextmanager
 def slow_mixes(delay_s: float) -> Iterator[None]:
-    """Within the block, each exchange spins for so much processor time, as MPI does on a slow link."""
+    """Let each exchange within the block spin for `delay_s` of processor time, as MPI does on a slow link."""
     timed = ExchangeCounters.timed
 
     @contextmanager

@@ -15,7 +15,7 @@ from harness.launch import ROOT
 from suite.tasks import find_task
 
 RESULTS = ROOT / "benchmarks" / "results"
-# The players other than the peers. The last one only notes what --algorithm auto chooses.
+# The methods other than the peers. The last one only notes what --algorithm auto chooses.
 OURS = "gala-mpi"
 NO_CONTROL = "no-control"
 CONTROLLER = "controller"
@@ -57,12 +57,12 @@ class Procedure(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
     preempt_steps: int = 0
     """If above 0, a signal stops the run each time that all ranks together have taken these steps, and it resumes."""
     controller: str = ""
-    """For the player "controller": "module:name" in place of the task's own. The settings go to its class."""
+    """For the method "controller": "module:name" in place of the task's own. The settings go to its class."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """One player on one task. It equals its own result, which has `mean_return` unless it diverged."""
+    """One method on one task. It equals its own result, which has `mean_return` unless it diverged."""
 
     label: str
     ranks: Count
@@ -73,7 +73,7 @@ class Run:
     settings: dict[str, Any]
     """Keywords of `gala_mpi.train`. `total_steps` replaces the task's budget, and `constants` is an ablation's."""
     version: str
-    player: str = OURS
+    method: str = OURS
     procedure: Procedure = field(default_factory=Procedure)
     environment: dict[str, str] = field(default_factory=dict, compare=False)
     """Variables for the launcher."""

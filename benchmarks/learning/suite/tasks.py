@@ -1,4 +1,4 @@
-"""The tasks with their budgets, scores and controllers, and the evaluation that all players share.
+"""The tasks with their budgets, scores and controllers, and the evaluation that all methods share.
 
 A change to a task or to the evaluation voids its stored results.
 """

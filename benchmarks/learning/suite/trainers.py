@@ -77,7 +77,7 @@ def meet() -> None:
 
 
 def exists(path: Path) -> bool:
-    """Tell whether rank 0 sees a file or folder. Collective."""
+    """Return whether rank 0 sees a file or folder. Collective."""
     meet()
     return bool(COMM_WORLD.bcast(path.exists()))
 
@@ -226,10 +226,10 @@ def start_peer(run: Run, built: Path) -> BaselinesLearner | Mbpo:
     """Make a peer's untrained learner."""
     procedure = run.procedure
     make = partial(find_task(procedure.trained_on or run.task).make, built, evaluation=False)
-    if run.player == MBPO:
+    if run.method == MBPO:
         return Mbpo(make(), run.budget if procedure.goal is None else MOST_MBPO_STEPS, run.seed)
     return BaselinesLearner(
-        run.player,
+        run.method,
         [make] * procedure.peer_simulators,
         algorithm=run.settings.get("algorithm", "ppo"),
         seed=run.seed,
@@ -290,13 +290,13 @@ def train_zoo(run: Run) -> Run:
 
 def make_run(run: Run, folders: Folders) -> Run:
     """Make a run. Only rank 0 gets the whole result. Collective."""
-    if run.player == OURS:
+    if run.method == OURS:
         return train_ours(run, folders)
-    if run.player == AUTO_CHOICE:
+    if run.method == AUTO_CHOICE:
         return ask_auto(run, folders)
-    if run.player == ZOO_A2C:
+    if run.method == ZOO_A2C:
         return train_zoo(run)
-    if run.player in PEERS:
+    if run.method in PEERS:
         return train_peer(run, folders.built)
     return judges.judge_untrained(run, folders.built)
 

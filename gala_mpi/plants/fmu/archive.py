@@ -1,6 +1,6 @@
-"""An FMU's file: its description, its variables one number at a time, and its binary. Errors are ValueError. Local.
+"""An FMU's file: its description, its variables one number at a time, its binary, and the draft of a task file for it.
 
-The commented task file that `gala-mpi inspect` writes for an FMU. It runs none of the FMU's code. Local.
+Nothing here runs the FMU's code. Errors are ValueError.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ TRUTH = {"true": 1.0, "false": 0.0}
 
 
 @dataclass(frozen=True)
-class Place:
+class ValueAddress:
     """Where FMI keeps a number: at `index` of the variable of this type and value reference.
 
     `starts` holds the start values of all elements of that variable.
@@ -66,7 +66,7 @@ class Archive:
                 "without clocks, or for FMI 2"
             )
         self.variables: dict[str, Variable] = {}
-        self.places: dict[str, Place] = {}
+        self.places: dict[str, ValueAddress] = {}
         self.declarations: dict[str, Any] = {}
         """FMPy's description of the variable to which each name belongs."""
         first_names: dict[tuple[str, int, int, str], str] = {}
@@ -81,7 +81,7 @@ class Archive:
                 self.declarations[name] = declared
 
     def experiment(self, name: str) -> float | None:
-        """An attribute of the default experiment, such as startTime, if the FMU has it."""
+        """Return an attribute of the default experiment, such as startTime, if the FMU has it."""
         text = getattr(self.description.defaultExperiment, name, None)
         return None if text is None else float(text)
 
@@ -101,7 +101,7 @@ class Archive:
         return _positive(getattr(self.description.defaultExperiment, "stepSize", None))
 
     def digest(self) -> str:
-        """A hash of the file."""
+        """Return a hash of the file."""
         with self.path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -114,7 +114,7 @@ class Archive:
             names = [name.replace("\\", "/").removeprefix("./") for name in archive.namelist()]
         if f"binaries/{platform}/{self.interfaces[interface].modelIdentifier}.so" in names:
             return
-        others = sorted({found[1] for name in names if (found := re.match("binaries/([^/]+)/.", name))})
+        others = sorted({match[1] for name in names if (match := re.match("binaries/([^/]+)/.", name))})
         remedy = "export it on Linux"
         if any(name.startswith("sources/") and name.endswith(".c") for name in names):
             remedy += f", or build it from its sources: fmpy compile {self.path.name}"
@@ -153,8 +153,8 @@ def _read_description(path: Path) -> Any:
         raise ValueError(f"{path.name} is not a readable FMU ({first_line(error)}); copy or export it again") from error
 
 
-def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, Place]]:
-    """A scalar variable, or each element of an array, whose indices count from 1."""
+def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, ValueAddress]]:
+    """Yield a scalar variable, or each element of an array, whose indices count from 1."""
     shape = declared.shape or ()
     size = math.prod(shape)
     is_text = declared.type == "String"
@@ -163,7 +163,7 @@ def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, Plac
     given = [] if is_text else [_number(word, 0.0) for word in (declared.start or "").split()]
     starts = tuple(given) if len(given) == size else (given[0] if given else 0.0,) * size
     fmi_type = {2: "Integer", 3: "Int64"}[version] if declared.type == "Enumeration" else declared.type
-    lowest, highest = _limits_of(fmi_type)
+    lowest, highest = _type_limits(fmi_type)
     role, advice = _role(declared)
     for index, indices in enumerate(itertools.product(*(range(1, length + 1) for length in shape))):
         variable = Variable(
@@ -177,11 +177,11 @@ def _elements(declared: Any, version: int) -> Iterator[tuple[str, Variable, Plac
             is_copy=declared.name.startswith(OUTPUT_ALIAS),
         )
         name = f"{declared.name}[{','.join(map(str, indices))}]" if shape else declared.name
-        yield name, variable, Place(fmi_type, declared.valueReference, index, starts)
+        yield name, variable, ValueAddress(fmi_type, declared.valueReference, index, starts)
 
 
 def _role(declared: Any) -> tuple[Literal["input", "parameter", "output"], str]:
-    """How a variable can be set, and the reason if it cannot. Many FMUs accept any value, and ignore it."""
+    """Return how a variable can be set, and the reason if it cannot. Many FMUs accept any value, and ignore it."""
     if declared.causality == "input":
         return "input", ""
     if declared.variability == "constant" or declared.causality == "structuralParameter":
@@ -191,8 +191,8 @@ def _role(declared: Any) -> tuple[Literal["input", "parameter", "output"], str]:
     return "output", "the FMU computes it, so set a parameter on which it depends"
 
 
-def _limits_of(fmi_type: str) -> tuple[float, float]:
-    """The range of a type, beyond which C would wrap around."""
+def _type_limits(fmi_type: str) -> tuple[float, float]:
+    """Return the range of a type, beyond which C would wrap around."""
     if fmi_type == "Boolean":
         return 0.0, 1.0
     if "Int" not in fmi_type:
@@ -205,7 +205,7 @@ def _limits_of(fmi_type: str) -> tuple[float, float]:
 
 
 def _attribute(declared: Any, name: str) -> str | None:
-    """An attribute of a variable, or else of its declared type."""
+    """Return an attribute of a variable, or else of its declared type."""
     return getattr(declared, name) or getattr(declared.declaredType, name, None)
 
 
@@ -227,7 +227,7 @@ LARGEST_BOUND = 1e15
 
 
 def draft_task(archive: Archive) -> str:
-    """The draft. What the FMU cannot tell, such as the reward and missing bounds, is left in comments."""
+    """Draft a task file. What the FMU does not declare, such as the reward and some bounds, is left in comments."""
     sections = (_head(archive), _observations(archive), _reward(archive), _actions(archive), _parameters(archive))
     return joined(*sections, _optional(archive))
 
@@ -258,7 +258,7 @@ def _distinct(archive: Archive) -> list[tuple[str, Variable]]:
 
 
 def _observed(archive: Archive) -> list[str]:
-    """The outputs. An FMU without any shows its states, or else its other variables."""
+    """Return the outputs. An FMU without any shows its states, or else its other variables."""
     offered = [name for name, one in _distinct(archive) if one.type != "text" and not one.is_copy]
     numbers = {name: archive.declarations[name] for name in offered}
     states = {one.derivative.name for one in numbers.values() if one.derivative}

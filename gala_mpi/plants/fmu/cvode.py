@@ -64,9 +64,15 @@ class Integrator(CVodeSolver):  # type: ignore[misc]
         return self._guarded(super().f, *arguments)
 
     def g(self, time_s: float, states: Any, indicators: Any, user_data: Any) -> int:
-        """Give CVode the event indicators.
+        """Give CVode the event indicators, and return its code of success.
 
         FMI has an event at each change between z <= 0 and z > 0, but CVode ignores a root at which it starts.
+
+        Args:
+            time_s: The time at which CVode asks.
+            states: Its vector of the states.
+            indicators: The array to fill.
+            user_data: Its pointer for the caller, which is unused.
         """
         code = self._guarded(super().g, time_s, states, indicators, user_data)
         for index in range(self.nz):

@@ -1,12 +1,8 @@
-"""One simulator's copy of an FMU's files, and the shared library that is loaded from it.
-
-Reads and writes a fixed list of an FMU's variables, with one FMI call for each type. Local.
-
-What an FMU logs and prints, kept in a file of its simulator's folder. Local.
+"""An FMU's shared library in one simulator: its private copy, access to its variables, and its messages.
 
 Many FMUs bypass FMI's logger and print from C. The GNU C library lets a program assign to its variable `stdout`, so
-that is pointed at the file during the FMU's calls. Python's own output does not pass through it, and stays where it is.
-With another C library the messages stay on standard output.
+that is pointed at a file in the simulator's folder during the FMU's calls. Python's own output does not pass through
+it, and stays where it is. With another C library the messages stay on standard output.
 """
 
 from __future__ import annotations
@@ -24,7 +20,7 @@ from typing import Any
 
 from gala_mpi.envs.instance import is_temporary
 from gala_mpi.errors import abridged
-from gala_mpi.plants.fmu.archive import CO_SIMULATION, REAL_TYPES, Archive, Place
+from gala_mpi.plants.fmu.archive import CO_SIMULATION, REAL_TYPES, Archive, ValueAddress
 from gala_mpi.plants.plant import PlantFailedError
 from gala_mpi.signals import printable
 from gala_mpi.user_code import SimulatorError
@@ -132,7 +128,7 @@ DISCARD = 2
 class _OfOneType:
     """The arguments of the calls for one type, which are made once. FMI transfers an array only as a whole."""
 
-    def __init__(self, fmu: Any, version: int, places: Mapping[int, Place], count: int) -> None:
+    def __init__(self, fmu: Any, version: int, places: Mapping[int, ValueAddress], count: int) -> None:
         from fmpy import fmi2, fmi3
 
         fmi_type = next(iter(places.values())).type
@@ -169,7 +165,7 @@ class Access:
     ) -> None:
         self._fmu = fmu
         self._count = len(names)
-        by_type: dict[str, dict[int, Place]] = {}
+        by_type: dict[str, dict[int, ValueAddress]] = {}
         for position, name in enumerate(names):
             place = archive.places[name]
             by_type.setdefault(place.type, {})[position] = place
@@ -181,7 +177,7 @@ class Access:
                     one.buffer[one.offsets[place.reference] + place.index] = one.convert(value)
 
     def read(self) -> list[float]:
-        """The values, in the order of the names."""
+        """Return the values, in the order of the names."""
         values = [0.0] * self._count
         for one in self._types:
             if (status := one.get(ctypes.c_void_p(self._fmu.component), *one.arguments)) > WARNING:
@@ -203,7 +199,7 @@ class Access:
 
 
 def call_failure(function: Any, status: int) -> Exception:
-    """What FMPy raises if this `function` of an FMU's library returns a `status` above WARNING."""
+    """Make the error that FMPy raises if a `function` of the library returns a `status` above WARNING."""
     from fmpy.fmi1 import FMICallException
 
     failure: Exception = FMICallException(function=function.__name__, status=status)
@@ -222,7 +218,7 @@ _ASSIGNABLE_STDOUT = _C_STDOUT if hasattr(_LIBC, "gnu_get_libc_version") else ct
 
 
 def log_message(*arguments: Any) -> None:
-    """Log a complaint of FMI 2 or 3, whose last arguments are the status, the category and the message."""
+    """Log a warning or error of FMI 2 or 3, whose last arguments are the status, the category and the message."""
     status, _, message = arguments[-3:]
     # An FMU without categories of errors logs everything, often each call.
     if status != OK:
@@ -231,7 +227,10 @@ def log_message(*arguments: Any) -> None:
 
 @functools.cache
 def fmi2_callbacks() -> Any:
-    """The callbacks of FMI 2. FMPy's proxy, which formats messages, keeps one logger for the whole process."""
+    """Return the callbacks of FMI 2.
+
+    FMPy's proxy, which formats messages, keeps one logger for the whole process.
+    """
     from fmpy import fmi2
 
     callbacks = fmi2.fmi2CallbackFunctions()
@@ -296,7 +295,7 @@ class Messages:
         self.failed = False
 
     def last_words(self) -> str:
-        """The end of this episode's messages as the end of a sentence, or the empty text."""
+        """Return the end of this episode's messages as the end of a sentence, or the empty text."""
         _LIBC.fflush(self._file)
         try:
             with self.path.open("rb") as file:

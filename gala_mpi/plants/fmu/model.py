@@ -1,8 +1,6 @@
-"""The section [fmu] of a task file. Local.
+"""An FMU as a plant: the section [fmu] of a task file, and a simulator with a new FMI instance for each episode.
 
-The two ways in which an FMU advances in time: by itself in co-simulation, or by CVode in model exchange. Local.
-
-One simulator of an FMU: its library, and an instance for each episode. Local.
+The FMU advances by itself in co-simulation, or by CVode in model exchange.
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ import math
 import re
 import zipfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -110,9 +107,9 @@ class SplitCoSimulation(CoSimulation):
 
 
 class ModelExchange:
-    """Integrates FMPy's `fmu` with the CVode that FMPy brings, and handles its events. It has the same methods.
+    """Integrates FMPy's `fmu` with the CVode that FMPy brings, and handles its events.
 
-    They may also raise IntegrationError.
+    It has the methods of `CoSimulation`, which here may also raise IntegrationError.
     """
 
     def __init__(self, fmu: Any, archive: Archive, step_s: float, tolerance: float | None) -> None:
@@ -192,31 +189,19 @@ class ModelExchange:
 
 LOG_FILE = "fmu.log"
 # The standard has logStatusError and its like, but tools may choose other names.
-COMPLAINT_CATEGORY = re.compile("warning|discard|error|fatal", re.IGNORECASE)
-
-
-@dataclass(frozen=True)
-class Options:
-    """The section [fmu]."""
-
-    interface: str
-    tolerance: float | None
+PROBLEM_CATEGORY = re.compile("warning|discard|error|fatal", re.IGNORECASE)
 
 
 class FmuPlant(Plant):
-    """Raises ValueError if the FMU cannot be loaded or instantiated."""
+    """One simulator of an FMU. Raises ValueError if the FMU cannot be loaded or instantiated."""
 
     def __init__(
-        self,
-        archive: Archive,
-        options: Options,
-        inputs: Sequence[str],
-        outputs: Sequence[str],
-        timing: Timing,
-        instance: Instance,
+        self, model: FmuModel, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance
     ) -> None:
+        archive = model.archive
         self._archive = archive
-        self._options = options
+        self._interface = model.interface
+        self._tolerance = model.tolerance
         self._input_names = inputs
         self._output_names = outputs
         self._step_s = timing.step_s
@@ -233,7 +218,7 @@ class FmuPlant(Plant):
         with contextlib.ExitStack() as cleanup:
             self._messages = Messages(instance.folder / LOG_FILE)
             cleanup.callback(self._messages.close)
-            self._library = Library(archive, options.interface, instance.folder)
+            self._library = Library(archive, model.interface, instance.folder)
             cleanup.callback(self._library.close)
             self._instantiate()
             cleanup.callback(self._free)
@@ -255,16 +240,16 @@ class FmuPlant(Plant):
         with self._messages:
             self._set({name: value for name, value in parameters.items() if name not in held})
             if self._archive.version == 2:
-                fmu.setupExperiment(self._options.tolerance, self._start_s, self._stop_s)
+                fmu.setupExperiment(self._tolerance, self._start_s, self._stop_s)
                 fmu.enterInitializationMode()
             else:
-                fmu.enterInitializationMode(self._options.tolerance, self._start_s, self._stop_s)
+                fmu.enterInitializationMode(self._tolerance, self._start_s, self._stop_s)
             self._set(held)
             self._inputs.write(inputs)
             fmu.exitInitializationMode()
-            taken = Access(fmu, self._archive, list(numbers)).read()
+            read_back = Access(fmu, self._archive, list(numbers)).read()
             self._stepper.begin(self._start_s)
-        for (name, given), value in zip(numbers.items(), taken, strict=True):
+        for (name, given), value in zip(numbers.items(), read_back, strict=True):
             if not math.isclose(given, value, rel_tol=1e-6):
                 raise SimulatorError(
                     f"the FMU ignores {name} = {given:g}, and starts with {value:g}; set what it depends on"
@@ -287,13 +272,13 @@ class FmuPlant(Plant):
 
     def add_calls(self, count: int) -> None:
         """Split the steps of co-simulation, if the FMU takes steps of any length."""
-        if self._options.interface != CO_SIMULATION or self._archive.internal_step_s():
+        if self._interface != CO_SIMULATION or self._archive.internal_step_s():
             return
         if self._archive.interfaces[CO_SIMULATION].canHandleVariableCommunicationStepSize:
             self._extra_calls = count
 
     def read(self) -> list[float]:
-        """The outputs."""
+        """Read the outputs."""
         with self._messages:
             return self._outputs.read()
 
@@ -317,7 +302,7 @@ class FmuPlant(Plant):
         self._free()
         self._messages.begin_episode()
         # FMI's reset is no alternative: many FMUs lack it, or keep memory or state over it.
-        if self._archive.interfaces[self._options.interface].canBeInstantiatedOnlyOncePerProcess:
+        if self._archive.interfaces[self._interface].canBeInstantiatedOnlyOncePerProcess:
             self._library.reload()
         self._instantiate()
 
@@ -336,23 +321,23 @@ class FmuPlant(Plant):
                     f"{archive.path.name} refused to be instantiated{self._messages.last_words()}; if it needs its "
                     "tool's licence, make that available here, or export it for use without one"
                 ) from error
-            self._log_only_complaints()
+            self._log_only_problems()
         self._outputs = Access(fmu, archive, self._output_names)
-        if self._options.interface == CO_SIMULATION:
+        if self._interface == CO_SIMULATION:
             self._stepper = CoSimulation(fmu, archive, self._step_s)
         else:
-            self._stepper = ModelExchange(fmu, archive, self._step_s, self._options.tolerance)
+            self._stepper = ModelExchange(fmu, archive, self._step_s, self._tolerance)
 
-    def _log_only_complaints(self) -> None:
+    def _log_only_problems(self) -> None:
         """Switch the FMU's other categories off, since a message for each call would slow it."""
         from fmpy.fmi1 import FMICallException
 
         declared = [category.name for category in self._archive.description.logCategories]
-        if complaints := list(filter(COMPLAINT_CATEGORY.search, declared)):
+        if categories := list(filter(PROBLEM_CATEGORY.search, declared)):
             # An FMU that cannot choose its categories still simulates.
             with contextlib.suppress(FMICallException):
                 self._library.fmu.setDebugLogging(False, [])
-                self._library.fmu.setDebugLogging(True, complaints)
+                self._library.fmu.setDebugLogging(True, categories)
 
     def _free(self) -> None:
         self._stepper.close()
@@ -360,7 +345,7 @@ class FmuPlant(Plant):
         if fmu is None or not fmu.component or self._messages.fatal:
             return
         if self._initialised and not self._messages.failed:
-            # The episode is over, so a complaint about its end changes nothing. It is in the log.
+            # The episode is over, so an error at its end changes nothing. It is in the log.
             with contextlib.suppress(PlantFailedError), self._messages:
                 fmu.terminate()
         with self._messages:
@@ -392,8 +377,9 @@ class FmuModel(PlantModel):
         if interface not in archive.interfaces:
             raise ValueError(f"{archive.path.name} does not offer {interface}; delete the key interface")
         archive.check_platform(interface)
-        self._archive = archive
-        self._options = Options(interface, section.tolerance or archive.experiment("tolerance"))
+        self.archive = archive
+        self.interface = interface
+        self.tolerance = section.tolerance or archive.experiment("tolerance")
         self.path = archive.path
         self.variables = archive.variables
         self.one_per_process = archive.interfaces[interface].canBeInstantiatedOnlyOncePerProcess
@@ -402,16 +388,23 @@ class FmuModel(PlantModel):
             _check_cvode()
 
     def digest(self) -> str:
-        """The hash of the file, and the interface, which decides the integrator."""
-        return f"{self._archive.digest()} {self._options.interface}"
+        """Return the hash of the file, and the interface, which decides the integrator."""
+        return f"{self.archive.digest()} {self.interface}"
 
     def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
-        """Unpack and load the FMU in the instance's folder."""
-        return FmuPlant(self._archive, self._options, inputs, outputs, timing, instance)
+        """Unpack and load the FMU.
+
+        Args:
+            inputs: The variables that each step sets.
+            outputs: The variables that are read.
+            timing: The episode and its solver steps.
+            instance: The simulator whose folder gets the unpacked copy.
+        """
+        return FmuPlant(self, inputs, outputs, timing, instance)
 
     @classmethod
     def draft(cls, path: Path) -> str | None:
-        """A task file with the FMU's inputs, outputs and parameters."""
+        """Return a task file with the FMU's inputs, outputs and parameters."""
         if path.is_file() and (path.suffix.lower() == ".fmu" or zipfile.is_zipfile(path)):
             return draft_task(Archive(path))
         return None

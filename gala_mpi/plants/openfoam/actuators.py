@@ -1,12 +1,8 @@
-"""The section [openfoam.actuators]: the values that actions give to the faces of patches. Local.
+"""What a task sets in a case: [openfoam.actuators] on the faces of patches, and [openfoam.entries] in dictionaries.
 
-A field's value on a patch is a base, plus each actuator's value times its shape. Errors are ValueError.
-
-What rotates in a case: the MRF zones at a patch, and the axis of a round body. Errors are ValueError.
-
-The section [openfoam.entries]: numbers in the case's dictionaries, as parameters of the task.
-
-A number is replaced where it is written, so that OpenFOAM derives all that depends on it from the new one.
+A field's value on a patch is a base, plus each actuator's value times its shape. The base includes the rotation of any
+MRF zone at the patch. An entry's number is replaced where it is written, so that OpenFOAM derives all that depends on
+it from the new one. Errors are ValueError.
 """
 
 from __future__ import annotations
@@ -19,11 +15,12 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 
-from gala_mpi.plants.openfoam.case import Case, Faces, Patch, Snapshot, box_text, relative_name, unit_of
+from gala_mpi.plants.openfoam.case import Faces, FoamCase, Patch, Snapshot, box_text, parse_unit, relative_name
 from gala_mpi.plants.openfoam.foam_file import (
     Array,
     Dictionary,
-    Place,
+    TextSpan,
+    collect_sources,
     constant,
     dictionaries,
     exists,
@@ -33,7 +30,6 @@ from gala_mpi.plants.openfoam.foam_file import (
     listed_words,
     number,
     read_dictionary,
-    sources_of,
     word,
     words,
 )
@@ -204,14 +200,14 @@ class Boundary:
     base: Array
     shapes: dict[str, Array]
     frames: list[Frame]
-    sources: set[Place]
+    sources: set[TextSpan]
 
     def values(self, actuators: Mapping[str, float]) -> Array:
-        """The field (faces, components), given the value of each actuator by its name."""
+        """Return the field (faces, components), given the value of each actuator by its name."""
         return sum((actuators[name] * shape for name, shape in self.shapes.items()), self.base)
 
 
-class Actuators:
+class FoamActuators:
     """What the actuators do to one `snapshot`. Each has one or more `parts`, which it moves together."""
 
     def __init__(self, parts: Mapping[str, list[ActuatorSection]], snapshot: Snapshot) -> None:
@@ -265,12 +261,15 @@ class Actuators:
         return patches[name]
 
     def _check_class(self, section: ActuatorSection, field_name: str, expected: str) -> None:
-        found = word(self._snapshot.field(field_name)["FoamFile"], "class")
-        if found != expected:
-            raise ValueError(f"{section.label('field')}: {field_name} is a {found}; this type needs a {expected}")
+        actual = word(self._snapshot.field(field_name)["FoamFile"], "class")
+        if actual != expected:
+            raise ValueError(f"{section.label('field')}: {field_name} is a {actual}; this type needs a {expected}")
 
     def _boundary(self, section: ActuatorSection, patch: Patch, field_name: str, *, is_replaced: bool) -> Boundary:
-        """The boundary, at first with the snapshot's values. Unless all are replaced, they must be fixed ones."""
+        """Return the boundary, at first with the snapshot's values.
+
+        Unless all are replaced, they must be fixed ones.
+        """
         if (patch.name, field_name) in self._boundaries:
             return self._boundaries[patch.name, field_name]
         condition = self._snapshot.condition(field_name, patch)
@@ -299,7 +298,7 @@ class Actuators:
         base = np.broadcast_to(base, shapes[1])
         # Multiphase solvers have a velocity for each phase, such as U.air.
         frames = find_frames(self._snapshot, patch) if field_name.partition(".")[0] == "U" else []
-        sources = sources_of(condition)
+        sources = collect_sources(condition)
         for frame in frames:
             if kind not in CARRIED_CONDITIONS:
                 raise ValueError(
@@ -307,7 +306,7 @@ class Actuators:
                     f"{frame.name}; make it noSlip, or add it to that zone's nonRotatingPatches"
                 )
             base = np.where(frame.carries[:, None], frame.rotation.velocity(faces), base)
-            sources |= sources_of(frame.entries)
+            sources |= collect_sources(frame.entries)
         boundary = Boundary(
             patch=patch.name,
             field=field_name,
@@ -347,7 +346,7 @@ def _check_sides(boundary: Boundary) -> None:
 
 
 def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
-    """A condition's values (faces or 1, components); None if they cannot be read, or change with time.
+    """Return a condition's values (faces or 1, components); None if they cannot be read, or change with time.
 
     Where the solver computes them, the entry `value` may be missing or a mere placeholder.
     """
@@ -366,7 +365,7 @@ def _fixed_values(condition: Dictionary, faces: Faces) -> Array | None:
 
 
 def _within_box(section: ActuatorSection, faces: Faces) -> Array:
-    """Whether each face's centre lies between two corners."""
+    """Return whether each face's centre lies between two corners."""
     if section.box is None:
         return np.ones(len(faces.centres), bool)
     low, high = np.sort(section.box, axis=0)
@@ -400,11 +399,11 @@ class EntrySection(Section, frozen=True):
 
 
 @dataclass(frozen=True)
-class Entry:
+class FoamEntry:
     """A number at a `place` of the `file` of this name in the case, after the words of any `dimensions`."""
 
     file: Path
-    place: Place
+    place: TextSpan
     dimensions: tuple[str, ...]
     variable: Variable
 
@@ -414,10 +413,10 @@ class Entry:
         return f" {' { '.join(keys)} {' '.join(self.dimensions)} {value:.17g};{' }' * (len(keys) - 1)} "
 
 
-def read_entries(tables: Mapping[str, Any], case: Case, boundaries: Iterable[Boundary]) -> dict[str, Entry]:
-    """All entries by name, for a task whose actuators have these `boundaries`. Raises ValueError."""
+def read_entries(tables: Mapping[str, Any], case: FoamCase, boundaries: Iterable[Boundary]) -> dict[str, FoamEntry]:
+    """Read all entries by name, for a task whose actuators have these `boundaries`. Raises ValueError."""
     patches = {place: boundary.patch for boundary in boundaries for place in boundary.sources}
-    entries: dict[str, Entry] = {}
+    entries: dict[str, FoamEntry] = {}
     for name, values in tables.items():
         section = read_section(EntrySection, f"openfoam.entries.{name}", values)
         entry = read_entry(section, case)
@@ -433,8 +432,8 @@ def read_entries(tables: Mapping[str, Any], case: Case, boundaries: Iterable[Bou
     return entries
 
 
-def read_entry(section: EntrySection, case: Case) -> Entry:
-    """One entry. Raises ValueError."""
+def read_entry(section: EntrySection, case: FoamCase) -> FoamEntry:
+    """Find the number that one entry names. Raises ValueError."""
     file = PurePosixPath(section.file)
     if file.parts[:1] not in (("constant",), ("system",)) or ".." in file.parts or not exists(case.path / file):
         raise wrong(section.label("file"), str(file), "a file in the case's constant or system folder")
@@ -453,7 +452,7 @@ def read_entry(section: EntrySection, case: Case) -> Entry:
         raise ValueError(f"{section.label('entry')}: {keys[-1]} in {file} is no single number; name one, as in a/b/c")
     place = parent[keys[-1]].place
     for key in REPLACED:
-        if key in case.controls and place in sources_of({key: case.controls[key]}):
+        if key in case.controls and place in collect_sources({key: case.controls[key]}):
             raise ValueError(
                 f"{section.label('entry')}: a new {key} would have no effect; use snapshots, duration or solver_step"
             )
@@ -463,5 +462,5 @@ def read_entry(section: EntrySection, case: Case) -> Entry:
             f"{keys[-1]} after the #include that you mean"
         )
     tokens = words(parent, keys[-1])
-    variable = Variable("parameter", unit_of(tokens), start=start)
-    return Entry(relative_name(place.path, case.path), place, tuple(tokens[:-1]), variable)
+    variable = Variable("parameter", parse_unit(tokens), start=start)
+    return FoamEntry(relative_name(place.path, case.path), place, tuple(tokens[:-1]), variable)

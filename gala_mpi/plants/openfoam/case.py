@@ -1,15 +1,8 @@
-"""A user's OpenFOAM case, which is only ever read: its times, fields and mesh. Errors are ValueError. Local.
+"""A user's OpenFOAM case, which is only ever read: its mesh, times and fields, and the files that it names.
 
-The patches of an OpenFOAM mesh, and where their faces are. Errors are ValueError and OSError. Local.
-
-Recognises the OpenFOAM Foundation's versions and their cases, and refuses them with a ValueError.
-
-They run function objects at the start time, may ignore those of the controlDict, and lack `runTimeControl`. So their
-solvers cannot be held at a period's end as OpenCFD's are.
-
-The files outside `constant` and `system` that a case's dictionaries name, so that a copy of the case needs them.
-
-Any text in quotes counts that leads to a file. So this finds includes, tables and libraries alike.
+Cases and installations of the OpenFOAM Foundation are refused. Its versions run function objects at the start time, may
+ignore those of the controlDict, and lack `runTimeControl`. So their solvers cannot be held at a period's end as
+OpenCFD's are. Errors are ValueError and OSError.
 """
 
 from __future__ import annotations
@@ -31,7 +24,6 @@ from gala_mpi.plants.openfoam.foam_file import (
     Dictionary,
     Reader,
     compressed,
-    content_of,
     dictionaries,
     exists,
     expand_name,
@@ -39,6 +31,7 @@ from gala_mpi.plants.openfoam.foam_file import (
     locate,
     matches,
     number,
+    read_content,
     read_dictionary,
     word,
     words,
@@ -70,7 +63,7 @@ class Patch:
         return bool(self.faces) and not self.type.startswith(CONSTRAINED)
 
     def is_named_by(self, key: str) -> bool:
-        """Whether a name or a pattern in quotes means it, or one of its groups."""
+        """Return whether a name or a pattern in quotes means it, or one of its groups."""
         return any(matches(key, name) for name in (self.name, *self.groups))
 
 
@@ -117,7 +110,7 @@ class Mesh:
         return points
 
     def faces(self, patch: Patch) -> Faces:
-        """The geometry of a patch."""
+        """Return the geometry of a patch."""
         if patch.name not in self._faces:
             try:
                 points = self.points
@@ -155,10 +148,10 @@ class Mesh:
     def _open(self, name: str) -> Reader:
         paths = [folder / name for folder in self.folders]
         path = next(filter(exists, paths), paths[-1])
-        return Reader(content_of(path), path)
+        return Reader(read_content(path), path)
 
     def _corners(self, faces: range) -> list[Array]:
-        """The numbers of each face's points."""
+        """Return the numbers of each face's points."""
         reader = self._open("faces")
         if word(reader.header, "class") == "faceCompactList":
             offsets = reader.block("label").array()[:, 0].astype(int)
@@ -173,17 +166,17 @@ class Mesh:
 
 
 def point_text(point: Array) -> str:
-    """A point as a task file has it."""
+    """Return a point as a task file has it."""
     return f"[{', '.join(f'{value:z.6g}' for value in point.round(12))}]"
 
 
 def box_text(points: Array) -> str:
-    """The corners of the box around these points (points, 3), as a task file has them."""
+    """Return the corners of the box around these points (points, 3), as a task file has them."""
     return f"[{point_text(points.min(axis=0))}, {point_text(points.max(axis=0))}]"
 
 
 def _measure(corners: Array) -> tuple[Array, Array]:
-    """A polygon's centroid and inward normal, from the triangles between its edges and the mean of its corners."""
+    """Return a polygon's centroid and inward normal, from triangles around the mean of its corners."""
     middle = corners.sum(axis=0) / len(corners)
     spokes = corners - middle
     following = np.roll(spokes, -1, axis=0)
@@ -202,23 +195,23 @@ SOLVER_FIELDS = ("p", "phi", "rho")
 
 
 def time_folders(folder: Path) -> dict[float, Path]:
-    """The folders in `folder` that are named like a time, in rising order."""
-    found = {float(path.name): path for path in folder.glob("*/") if re.fullmatch(NUMBER, path.name)}
-    return dict(sorted(found.items()))
+    """Return the folders in `folder` that are named like a time, in rising order."""
+    folders = {float(path.name): path for path in folder.glob("*/") if re.fullmatch(NUMBER, path.name)}
+    return dict(sorted(folders.items()))
 
 
 def time_step_s(folder: Path) -> float:
-    """The step with which a solver reached the time of this folder; 0 if no solver has written it."""
+    """Return the step with which a solver reached the time of this folder; 0 if no solver has written it."""
     path = folder / "uniform/time"
     return (number(read_dictionary(path), "deltaT") or 0.0) if exists(path) else 0.0
 
 
-def unit_of(tokens: list[str]) -> str:
-    """The unit of dimensions such as [0 1 -1 0 0 0 0], here "m/s", or [cm^2 s^-1]; empty if the tokens have none."""
+def parse_unit(tokens: list[str]) -> str:
+    """Return the unit of dimensions such as [0 1 -1 0 0 0 0], here "m/s", or [cm^2 s^-1]; or the empty text."""
     if named := re.search(r"\[ ([^]]*[A-Za-z][^]]*) \]", " ".join(tokens)):
         return named[1].replace("^", "").replace(" ", ".")
-    found = re.search(r"\[((?: -?[0-9]+){5,7}) \]", " ".join(tokens))
-    powers = dict(zip(BASE_UNITS, map(int, found[1].split() if found else ()), strict=False))
+    exponents = re.search(r"\[((?: -?[0-9]+){5,7}) \]", " ".join(tokens))
+    powers = dict(zip(BASE_UNITS, map(int, exponents[1].split() if exponents else ()), strict=False))
     above, below = (
         [f"{unit}{abs(power) if abs(power) > 1 else ''}" for unit, power in powers.items() if power * sign > 0]
         for sign in (1, -1)
@@ -230,12 +223,12 @@ def unit_of(tokens: list[str]) -> str:
 
 
 def has_own_condition(field: Dictionary) -> bool:
-    """Whether any patch has a condition for this field, as it must if the field is solved for."""
+    """Return whether any patch has a condition for this field, as it must if the field is solved for."""
     conditions = dictionaries(dictionaries(field).get("boundaryField", {})).values()
     return any(not word(one, "type").startswith((*DERIVED_CONDITIONS, *CONSTRAINED)) for one in conditions)
 
 
-class Case:
+class FoamCase:
     """The case in the folder `path`, which must have a mesh and a time."""
 
     def __init__(self, path: Path) -> None:
@@ -274,13 +267,13 @@ class Case:
         return self._meshes[tuple(folders)]
 
     def latest(self) -> Snapshot:
-        """The last time."""
+        """Return the snapshot of the last time."""
         if not self.times and not self._decomposed_times:
             raise ValueError(f"{self.path} has no time folder; run the case until its flow has developed")
         return self.snapshot(max([*self.times, *self._decomposed_times]))
 
     def snapshot(self, time_s: float) -> Snapshot:
-        """The fields of one time."""
+        """Return the fields of one time."""
         if time_s in self.times:
             return Snapshot(self, time_s, self.times[time_s])
         if time_s in self._decomposed_times:
@@ -296,7 +289,7 @@ class Case:
 class Snapshot:
     """The fields that a case has stored in the `folder` of one time."""
 
-    def __init__(self, case: Case, time_s: float, folder: Path) -> None:
+    def __init__(self, case: FoamCase, time_s: float, folder: Path) -> None:
         self.case = case
         self.time_s = time_s
         self.folder = folder
@@ -305,7 +298,7 @@ class Snapshot:
         self._read: dict[str, Dictionary] = {}
 
     def field(self, name: str) -> Dictionary:
-        """The entries of a field's file."""
+        """Return the entries of a field's file."""
         if name not in self.fields:
             raise ValueError(f"{self.folder} has no field {excerpt(name)}; {nearest(name, self.fields)}")
         if name not in self._read:
@@ -313,18 +306,18 @@ class Snapshot:
         return self._read[name]
 
     def is_solved(self, name: str) -> bool:
-        """Whether a field is known to be the solver's, and no function object's: it has initial and boundary values."""
+        """Return whether a field is known to be the solver's own, by its initial and boundary values."""
         if name in SOLVER_FIELDS:
             return True
         first = next((one for one in self.case.times.values() if any(map(Path.is_file, one.iterdir()))), self.folder)
         return name in self.fields and exists(first / name) and has_own_condition(self.field(name))
 
     def unit(self, name: str) -> str:
-        """A field's unit; empty if it has none, or only the running solver has the field."""
-        return unit_of(words(self.field(name), "dimensions")) if name in self.fields else ""
+        """Return a field's unit; empty if it has none, or only the running solver has the field."""
+        return parse_unit(words(self.field(name), "dimensions")) if name in self.fields else ""
 
     def condition(self, field: str, patch: Patch) -> Dictionary:
-        """A field's boundary condition, which may stand under the patch's name, one of its groups or a pattern."""
+        """Find a field's boundary condition under the patch's name, one of its groups or a pattern."""
         conditions = dictionaries(dictionaries(self.field(field)).get("boundaryField", {}))
         latest_first = list(reversed(conditions))
         keys = [patch.name, *(key for key in latest_first if key in patch.groups)]
@@ -339,7 +332,7 @@ class Snapshot:
 
 
 def files_below(folder: Path) -> Iterator[Path]:
-    """All files in a folder and below, in a fixed order. Links are followed."""
+    """Yield all files in a folder and below, in a fixed order. Links are followed."""
     for parent, folders, names in os.walk(folder, followlinks=True):
         folders.sort()
         yield from (path for name in sorted(names) if (path := Path(parent, name)).is_file())
@@ -381,9 +374,11 @@ UNKNOWN = "\0"
 
 
 def find_named_files(case: Path, files: Iterable[Path]) -> dict[Path, Path]:
-    """Find what these `files` of a `case` name, directly or through one another. Raises OSError and ValueError.
+    """Find the files that these `files` of a `case` name, directly or through one another.
 
-    Files with absolute names are left out, since a copy finds them where they are.
+    Any text in quotes counts that leads to a file outside `constant` and `system`, so this finds includes, tables and
+    libraries alike. Files with absolute names are left out, since a copy finds them where they are. Raises OSError and
+    ValueError.
 
     Returns:
         Each file's path, by its name relative to the case, which may begin with "..". They are sorted by name.
@@ -399,7 +394,7 @@ def find_possible_files(case: Path, files: Sequence[Path]) -> dict[Path, Path]:
     values: dict[str, set[str]] = {}
     for file in [*files, *find_named_files(case, files).values()]:
         if file.stat().st_size <= LARGEST_DICTIONARY_BYTES:
-            for key, value in ASSIGNMENT.findall(_text_of(file)):
+            for key, value in ASSIGNMENT.findall(_read_dictionary_text(file)):
                 values.setdefault(key.decode(), set()).add(os.fsdecode(value))
 
     def meanings(name: str, folder: Path) -> Iterator[Path]:
@@ -454,13 +449,13 @@ def relative_name(path: Path, case: Path) -> Path:
     return Path(os.path.relpath(path, case))
 
 
-def _text_of(file: Path) -> bytes:
-    return content_of(file.with_suffix("") if file.suffix == ".gz" else file)
+def _read_dictionary_text(file: Path) -> bytes:
+    return read_content(file.with_suffix("") if file.suffix == ".gz" else file)
 
 
 def _files_named_in(file: Path, case: Path, meanings: Meanings) -> Iterator[Path]:
-    """An include starts at the folder of its file, and most other names at the case."""
-    for text in set(QUOTED.findall(_text_of(file))):
+    """Yield the files that a file names. An include starts at its folder, and most other names at the case."""
+    for text in set(QUOTED.findall(_read_dictionary_text(file))):
         name = expand_name(os.fsdecode(text))
         if name.startswith("/"):
             continue

@@ -1,14 +1,11 @@
-"""A simulator's own copy of the case, and the tables from which its solver reads the actuators' values. Local.
+"""A simulator's own copy of the case: its controlDict, and the tables from which its solver reads the actuators.
 
 An actuated patch becomes `timeVaryingMappedFixedValue`, which ramps from one table to the next. The solver lists the
 tables' time folders at its start, but reads a table only when it needs it. So the folders are links to two real ones,
 whose tables are overwritten in turn.
 
-What is appended to the copy's controlDict. OpenFOAM merges it into the user's entries. Local.
-
-Keeps a full disk from ending a run, or from passing for a flow that has diverged.
-
-OpenFOAM does not report a write that fails. Its rows are then missing, or it crashes on a file that is cut short.
+OpenFOAM does not report a write that fails. Its rows are then missing, or it crashes on a file that is cut short. So
+after an error the disk is checked, lest a full one end the run or pass for a flow that has diverged.
 """
 
 from __future__ import annotations
@@ -31,15 +28,15 @@ from gala_mpi.plants.openfoam.case import MESH, Snapshot, files_below, time_fold
 from gala_mpi.plants.openfoam.foam_file import (
     Array,
     Dictionary,
-    Place,
+    TextSpan,
     binary_type,
     compressed,
-    content_of,
     is_on,
     number,
+    read_content,
     word,
 )
-from gala_mpi.plants.openfoam.sensors import Functions, Sensor, each_period, redirections
+from gala_mpi.plants.openfoam.sensors import FoamSensor, Functions, each_period, redirections
 from gala_mpi.plants.plant import Timing
 from gala_mpi.plants.sections import ROUNDING
 
@@ -57,18 +54,24 @@ NEVER = 2**31 - 1
 
 
 def time_name(time_s: float) -> str:
-    """A time's folder, as the solver spells it under these settings."""
+    """Return a time's folder, as the solver spells it under these settings."""
     return f"{time_s:.{DIGITS}g}"
 
 
 class Controls:
-    """Settings for a case with these expanded `entries`. Raises ValueError.
+    """What is appended to the controlDict of a case with these expanded `entries`. Raises ValueError.
 
-    `field` is any that the solver has. `snapshots` are those from which episodes start.
+    OpenFOAM merges it into the user's entries. `field` is any that the solver has, and episodes start from the
+    `snapshots`.
     """
 
     def __init__(
-        self, entries: Dictionary, timing: Timing, sensors: Sequence[Sensor], field: str, snapshots: Sequence[Snapshot]
+        self,
+        entries: Dictionary,
+        timing: Timing,
+        sensors: Sequence[FoamSensor],
+        field: str,
+        snapshots: Sequence[Snapshot],
     ) -> None:
         self.application = word(entries, "application")
         self._timing = timing
@@ -92,7 +95,7 @@ class Controls:
         self._write_interval_s = (number(entries, "writeInterval") or math.inf) * units_s
 
     def text(self, start_s: float, periods: int, *, writes_fields: bool) -> str:
-        """The entries for a run of so many periods, at whose end the solver is held too."""
+        """Return the entries for a run of `periods` periods, at whose end the solver is held too."""
         writing = self._recording(periods) if writes_fields else f"writeControl timeStep; writeInterval {NEVER};"
         functions = "\n    ".join([*self._own_functions, *self._probes(), *self._guard(), *self._gate()])
         return f"""
@@ -114,7 +117,10 @@ functions
 """
 
     def _recording(self, periods: int) -> str:
-        """Fields at the case's interval, and at least once. Adjusting steps to those times would change the episode."""
+        """Return the entries that write fields at the case's interval, and at least once.
+
+        Adjusting steps to those times would change the episode.
+        """
         interval_s = min(self._write_interval_s, periods * self._timing.period_s)
         return f"purgeWrite 0; writeControl runTime; writeInterval {interval_s!r};"
 
@@ -131,7 +137,7 @@ functions
         )
 
     def _guard(self) -> Iterator[str]:
-        """A run that adjusts its step does not overflow as it diverges, but crawls."""
+        """Yield the function that ends a run whose adjusted step collapses: it would crawl, and not overflow."""
         if self._adjusts_step:
             yield (
                 f'{STEP_GUARD} {{ type runTimeControl; libs ("libutilityFunctionObjects.so"); log false; '
@@ -139,7 +145,7 @@ functions
             )
 
     def _gate(self) -> Iterator[str]:
-        """These come last, so that all others have written their rows when the solver is held.
+        """Yield the gate's functions. They come last, so that all others have written when the solver is held.
 
         Their field is first computed at a period's end. For a field that exists from the start, v1912 would write its
         header at once, and block at the shut pipe before the first period.
@@ -197,7 +203,7 @@ class CaseCopy:
     def add_named_files(self) -> None:
         """Copy those that are missing. One in a time folder is cleared away with that."""
         for name, source in self._named_files.items():
-            if not (target := self._path_of(name)).exists():
+            if not (target := self._locate(name)).exists():
                 copy_file(source, target)
 
     def restore(self, snapshot: Snapshot) -> bool:
@@ -210,7 +216,7 @@ class CaseCopy:
         return bool(folders)
 
     def written_times(self) -> list[Path]:
-        """The time folders that an episode has written, also in the parts of a decomposed case."""
+        """Return the time folders that an episode has written, also in the parts of a decomposed case."""
         parents = [self.path, *self.path.glob("processor*/")]
         return [one for parent in parents for one in time_folders(parent).values() if one.name != self._start_name]
 
@@ -224,9 +230,9 @@ class CaseCopy:
         for boundary in boundaries:
             path = self.path / name / boundary.field
             header = snapshot.field(boundary.field)["FoamFile"]
-            rewrite(path, appended(content_of(path), _mapped_condition(boundary, header)))
+            rewrite(path, appended(read_content(path), _mapped_condition(boundary, header)))
 
-    def amend(self, additions: Mapping[Path, str], replacements: Mapping[Path, Mapping[Place, str]]) -> None:
+    def amend(self, additions: Mapping[Path, str], replacements: Mapping[Path, Mapping[TextSpan, str]]) -> None:
         """Change files by their names in the case, and undo what an earlier call has changed.
 
         Args:
@@ -234,7 +240,7 @@ class CaseCopy:
             replacements: Statements that take the place of the user's.
         """
         for file in {*additions, *replacements} - self._originals.keys():
-            self._originals[file] = content_of(self._path_of(file))
+            self._originals[file] = read_content(self._locate(file))
         for file, original in self._originals.items():
             content = original
             in_order = sorted(replacements.get(file, {}).items(), key=lambda item: (item[0].begin, item[0].end))
@@ -242,7 +248,7 @@ class CaseCopy:
                 content = content[: place.begin] + text.encode() + content[place.end :]
             if file in additions:
                 content = appended(content, additions[file].encode())
-            rewrite(self._path_of(file), content)
+            rewrite(self._locate(file), content)
 
     def clear(self) -> None:
         """Remove all that an episode has written, and set its snapshot aside."""
@@ -253,7 +259,14 @@ class CaseCopy:
             folder.rename(folder.with_name(SET_ASIDE + self._start_name))
 
     def lay_tables(self, boundaries: Iterable[Boundary], start_s: float, period_s: float, periods: int) -> None:
-        """Make the time folders for an episode of so many periods."""
+        """Make the tables' time folders for an episode.
+
+        Args:
+            boundaries: The actuated fields.
+            start_s: The snapshot's time.
+            period_s: The time from one table to the next.
+            periods: The number of periods in the episode.
+        """
         for patch, centres in {boundary.patch: boundary.faces.centres for boundary in boundaries}.items():
             folder = self._tables / patch
             shutil.rmtree(folder, ignore_errors=True)
@@ -265,7 +278,7 @@ class CaseCopy:
                 (folder / time_name(time_s)).symlink_to(SLOTS[index % len(SLOTS)])
 
     def write_table(self, boundary: Boundary, index: int, values: Array) -> None:
-        """Set the values (faces, components) that the boundary is to have after so many periods."""
+        """Set the values (faces, components) that the boundary is to have after `index` periods."""
         path = f"{self._tables}/{boundary.patch}/{SLOTS[index % len(SLOTS)]}/{boundary.field}"
         # All tables have one length. A file that is truncated and rewritten would be flushed to disk on closing.
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
@@ -286,7 +299,7 @@ class CaseCopy:
         copy_folder(folder, self.path / "constant" / MESH)
         self._mesh_source = folder
 
-    def _path_of(self, name: Path) -> Path:
+    def _locate(self, name: Path) -> Path:
         path = Path(os.path.normpath(self.path / name))
         if not path.is_relative_to(os.path.normpath(self._root)):
             raise ValueError(f"the case names {name}, which lies above the root of the file system; correct that name")
@@ -355,7 +368,10 @@ LEAST_ROOM_BYTES = 2**20
 
 
 def is_full(folder: Path) -> bool:
-    """Whether a file of LEAST_ROOM_BYTES cannot be written there. Unlike the free space, that also shows a quota."""
+    """Return whether a file of LEAST_ROOM_BYTES cannot be written there.
+
+    Unlike the free space, that also shows a quota.
+    """
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
             os.posix_fallocate(file.fileno(), 0, LEAST_ROOM_BYTES)

@@ -1,4 +1,4 @@
-"""A reader of OpenFOAM's files, in ASCII or binary, plain or compressed. It runs none of their code. Local.
+"""A reader of OpenFOAM's files, in ASCII or binary, plain or compressed. It runs none of their code.
 
 It follows `#include`, `$macros` and inherited entries. Whatever would need OpenFOAM itself, such as `#calc`, stays a
 token, so that such an entry is not taken for a number. Errors are ValueError and OSError.
@@ -56,7 +56,7 @@ class Block:
     path: Path
 
     def array(self) -> Array:
-        """Its values (count, components)."""
+        """Convert the list to an array (count, components)."""
         try:
             if self.binary:
                 values = np.frombuffer(self.content, self.binary)
@@ -68,7 +68,7 @@ class Block:
 
 
 @dataclass(frozen=True)
-class Place:
+class TextSpan:
     """The bytes of the file `path` that a statement can replace to set an entry, which these nested `keys` name there.
 
     For an inherited entry it is the empty span after the statement that inherits it.
@@ -88,24 +88,24 @@ class Tokens(list[Any]):
         sources: That place, and those of all entries from which its value is derived.
     """
 
-    def __init__(self, tokens: Iterable[Any], place: Place, sources: Iterable[Place]) -> None:
+    def __init__(self, tokens: Iterable[Any], place: TextSpan, sources: Iterable[TextSpan]) -> None:
         super().__init__(tokens)
         self.place = place
         self.sources = frozenset([place, *sources])
 
 
 def exists(path: Path) -> bool:
-    """Whether there is such a file, perhaps compressed."""
+    """Return whether there is such a file, perhaps compressed."""
     return path.is_file() or compressed(path).is_file()
 
 
 def compressed(path: Path) -> Path:
-    """The name of the file if it is compressed."""
+    """Return the name of the file if it is compressed."""
     return path.with_name(f"{path.name}.gz")
 
 
-def content_of(path: Path) -> bytes:
-    """The bytes of a file, or of its compressed form."""
+def read_content(path: Path) -> bytes:
+    """Read the bytes of a file, or of its compressed form."""
     if path.is_file() or not compressed(path).is_file():
         return path.read_bytes()
     try:
@@ -115,8 +115,8 @@ def content_of(path: Path) -> bytes:
 
 
 def read_dictionary(path: Path, case: Path | None = None) -> Dictionary:
-    """The entries of a file of this `case`, with its header under "FoamFile"."""
-    reader = Reader(content_of(path), path, case)
+    """Read the entries of a file of this `case`, with its header under "FoamFile"."""
+    reader = Reader(read_content(path), path, case)
     return {**reader.entries(), "FoamFile": reader.header}
 
 
@@ -141,13 +141,13 @@ def leaves(entries: Dictionary) -> Iterator[Tokens]:
             yield value
 
 
-def sources_of(entries: Dictionary) -> set[Place]:
+def collect_sources(entries: Dictionary) -> set[TextSpan]:
     """Return all places on which these entries depend."""
     return {place for tokens in leaves(entries) for place in tokens.sources}
 
 
 def matches(key: str, name: str) -> bool:
-    """Whether a key is this name, or a pattern in quotes that fits it."""
+    """Return whether a key is this name, or a pattern in quotes that fits it."""
     with contextlib.suppress(re.error):
         if key.startswith('"'):
             return re.fullmatch(key.strip('"'), name) is not None
@@ -155,23 +155,23 @@ def matches(key: str, name: str) -> bool:
 
 
 def dictionaries(entries: Dictionary) -> dict[str, Dictionary]:
-    """Those entries that are dictionaries."""
+    """Return the entries that are dictionaries."""
     return {key: value for key, value in entries.items() if isinstance(value, dict)}
 
 
 def words(entries: Dictionary, key: str) -> list[str]:
-    """An entry's tokens without its lists of numbers; empty if it is missing or a dictionary."""
+    """Return an entry's tokens without its lists of numbers; empty if it is missing or a dictionary."""
     tokens = entries.get(key)
     return [token for token in tokens if isinstance(token, str)] if isinstance(tokens, list) else []
 
 
 def word(entries: Dictionary, key: str) -> str:
-    """The first of those without quotes, or the empty text."""
+    """Return an entry's first word without quotes, or the empty text."""
     return next(iter(words(entries, key)), "").strip('"')
 
 
 def number(entries: Dictionary, key: str) -> float | None:
-    """An entry that is one number, perhaps after its dimensions; otherwise None."""
+    """Return an entry that is one number, perhaps after its dimensions; otherwise None."""
     tokens = words(entries, key)
     is_number = tokens and tokens[-2:-1] in ([], ["]"]) and re.fullmatch(NUMBER, tokens[-1])
     return float(tokens[-1]) if is_number else None
@@ -190,7 +190,7 @@ def constant(entries: Dictionary, key: str) -> Array:
 
 
 def is_on(entries: Dictionary, key: str, *, default: bool) -> bool:
-    """Whether a switch is on."""
+    """Return whether a switch is on."""
     return word(entries, key) in SWITCHED_ON if key in entries else default
 
 
@@ -206,7 +206,7 @@ def binary_type(header: Dictionary, kind: str) -> str:
 
 
 def field_values(entries: Dictionary, key: str) -> Array | None:
-    """An entry `uniform ...` as (1, components), or `nonuniform ...` as (count, components); otherwise None."""
+    """Return an entry `uniform ...` as (1, components), or `nonuniform ...` as (count, components); otherwise None."""
     if word(entries, key) == "nonuniform" and isinstance(block := entries[key][-1], Block):
         return block.array()
     numbers = [token for token in words(entries, key)[1:] if token not in ("(", ")")]
@@ -233,14 +233,14 @@ class Reader:
             self.header = self.entries()
 
     def token(self) -> str:
-        """The next token, which is empty at the end."""
-        found = TOKEN.match(self.content, self.position)
-        assert found, "the pattern matches any character, and the end"
-        self.position = found.end()
-        return found[1].decode(errors="replace")
+        """Consume the next token, which is empty at the end."""
+        match = TOKEN.match(self.content, self.position)
+        assert match, "the pattern matches any character, and the end"
+        self.position = match.end()
+        return match[1].decode(errors="replace")
 
     def expect(self, pattern: str) -> str:
-        """The next token, which must match."""
+        """Consume the next token, which must match `pattern`."""
         token = self.token()
         if not re.fullmatch(pattern, token):
             raise self._error(f"{token[:20]!r} is unexpected" if token else "it ends too early")
@@ -254,13 +254,13 @@ class Reader:
         return token
 
     def entries(self, outer: Sequence[Dictionary] = ()) -> Dictionary:
-        """The entries up to a closing bracket or the end. Macros may name those of the `outer` scopes, from the top."""
+        """Read the entries up to a closing bracket or the end. Macros may name those of the `outer` scopes."""
         entries: Dictionary = {}
         self._read_into([*outer, entries])
         return entries
 
     def block(self, kind: str) -> Block:
-        """The list that follows: a count, and so many values of this `kind` of `COMPONENTS`."""
+        """Read the list that follows: a count, and its values, which are of this `kind` of `COMPONENTS`."""
         count = int(self.expect("[0-9]+"))
         components = COMPONENTS[kind]
         binary = binary_type(self.header, kind)
@@ -313,7 +313,7 @@ class Reader:
     def _value(self, key: str, scopes: Sequence[Dictionary]) -> Tokens:
         begin = self.position - len(key.encode())
         tokens: list[Any] = []
-        sources: set[Place] = set()
+        sources: set[TextSpan] = set()
         depth = 0
         while (token := self.token()) != ";" or depth > 0:
             if not token:
@@ -330,11 +330,11 @@ class Reader:
                 for braced, plain in MACRO.findall(token):
                     if isinstance(known := _look_up(braced or plain, scopes), Tokens):
                         sources |= known.sources
-        return Tokens(tokens, Place(self._normal_path, begin, self.position, (key,)), sources)
+        return Tokens(tokens, TextSpan(self._normal_path, begin, self.position, (key,)), sources)
 
     def _inherited(self, entries: Dictionary, keys: tuple[str, ...] = ()) -> Dictionary:
         """Return a copy of entries that the last statement has brought in, which can be overridden right after it."""
-        here = Place(self._normal_path, self.position, self.position, ())
+        here = TextSpan(self._normal_path, self.position, self.position, ())
         copy: Dictionary = {}
         for key, value in entries.items():
             if isinstance(value, dict):
@@ -370,18 +370,18 @@ class Reader:
         return tokens
 
     def _include(self, given: str, scopes: Sequence[Dictionary], *, is_optional: bool) -> None:
-        def value_of(macro: re.Match[str]) -> str:
+        def expand_macro(macro: re.Match[str]) -> str:
             known = _look_up(macro[1] or macro[2], scopes)
             return word({"": known}, "") or macro[0]
 
-        name = expand_name(MACRO.sub(value_of, given))
+        name = expand_name(MACRO.sub(expand_macro, given))
         path = locate(name, self.path.parent, self._case)
         if not exists(path):
             # What OpenFOAM itself supplies may be missing here, and holds none of a case's values.
             if is_optional or given.startswith(("<etc", "~OpenFOAM", "$WM_", "${WM_", "$FOAM_ETC", "${FOAM_ETC")):
                 return
             raise self._error(f'it includes "{given[:80]}", which is missing; correct that name')
-        reader = Reader(content_of(path), path, self._case)
+        reader = Reader(read_content(path), path, self._case)
         reader._mode = self._mode
         reader._depth = self._depth + 1
         earlier = dict(scopes[-1])
@@ -422,7 +422,7 @@ def _look_up(name: str, scopes: Sequence[Dictionary]) -> Any:
 
 
 def _merge(entries: Dictionary, later: Dictionary) -> None:
-    """As in OpenFOAM, a later entry replaces a value, and is merged into a dictionary."""
+    """Merge as OpenFOAM does: a later entry replaces a value, and is merged into a dictionary."""
     for key, value in later.items():
         if isinstance(value, dict):
             merged = dict(entries[key]) if isinstance(entries.get(key), dict) else {}

@@ -1,12 +1,6 @@
-"""The section [openfoam] of a task file. Local.
+"""An OpenFOAM case as a plant: the draft of a task file, its section [openfoam], and the check of a simulator's copy.
 
-The commented task file that `gala-mpi inspect` writes for an OpenFOAM case. It needs no OpenFOAM. Local.
-
-Runs a simulator without any action beside the user's own case, and compares their fields. Errors are ValueError.
-
-The solver must not write into the user's folders, so the case runs in a replica, which has no link to them. It shares
-few of the simulator's choices: OpenFOAM itself finds the mesh, the files whose names it computes are there, and no
-condition or schedule is changed. Both get the same fixed time step, since an adjusted one would differ between them.
+Only that check needs OpenFOAM. Errors are ValueError.
 """
 
 from __future__ import annotations
@@ -32,9 +26,9 @@ import numpy as np
 from gala_mpi.envs.instance import Instance
 from gala_mpi.plants.openfoam.actuators import (
     FIXED_CONDITIONS,
-    Actuators,
     ActuatorSection,
     EntrySection,
+    FoamActuators,
     find_axis,
     read_actuators,
     read_entries,
@@ -42,7 +36,7 @@ from gala_mpi.plants.openfoam.actuators import (
 )
 from gala_mpi.plants.openfoam.case import (
     MESH,
-    Case,
+    FoamCase,
     Patch,
     Snapshot,
     box_text,
@@ -67,14 +61,14 @@ from gala_mpi.plants.openfoam.case_copy import (
 from gala_mpi.plants.openfoam.foam_file import (
     Array,
     Dictionary,
-    content_of,
     field_values,
     is_on,
     number,
+    read_content,
     read_dictionary,
     word,
 )
-from gala_mpi.plants.openfoam.sensors import head_of, read_sensors, redirections
+from gala_mpi.plants.openfoam.sensors import read_head, read_sensors, redirections
 from gala_mpi.plants.openfoam.simulation import CONTROL_DICT, Coupling, FoamPlant, Programs, Start, solver_command
 from gala_mpi.plants.plant import TIME, Plant, PlantFailedError, PlantModel, Timing, Variable, as_key, joined, quoted
 from gala_mpi.plants.sections import ExistingPath, Section, Text, as_number, one_or_several, read_section, wrong
@@ -86,8 +80,8 @@ MOST_LISTED = 12
 PROPERTIES = "constant/transportProperties"
 
 
-def draft_task(case: Case) -> str:
-    """The draft. What the case cannot tell, such as the reward and the actuators, is left in comments."""
+def draft_task(case: FoamCase) -> str:
+    """Draft a task file. What the case does not say, such as the reward and the actuators, is left in comments."""
     controls = case.controls
     check_case(controls)
     snapshot = case.latest()
@@ -102,7 +96,7 @@ def draft_task(case: Case) -> str:
 
 
 def _volume_fields(snapshot: Snapshot) -> dict[str, str]:
-    """The class of each scalar and vector field, without old time levels."""
+    """Return the class of each scalar and vector field, without old time levels."""
     classes = {}
     for name in snapshot.fields:
         with contextlib.suppress(ValueError):
@@ -128,7 +122,7 @@ def _head(controls: Dictionary, snapshot: Snapshot) -> Iterator[str]:
     yield "# ACTUATOR = [-1, 1]"
 
 
-def _case(case: Case, controls: Dictionary) -> Iterator[str]:
+def _case(case: FoamCase, controls: Dictionary) -> Iterator[str]:
     yield "[openfoam]"
     yield f"case = {quoted(str(case.path))}"
     names = [f"{time_s:.15g}" for time_s in case.times][-MOST_LISTED:]
@@ -139,7 +133,7 @@ def _case(case: Case, controls: Dictionary) -> Iterator[str]:
     yield f"# command = {quoted(command)}  # decomposes the case; give the full path of OpenFOAM's own mpirun"
 
 
-def _sensors(case: Case, controls: Dictionary, snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
+def _sensors(case: FoamCase, controls: Dictionary, snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
     points = snapshot.mesh.points
     middle = point_text((points.min(axis=0) + points.max(axis=0)) / 2)
     yield "[openfoam.sensors]  # TODO"
@@ -155,12 +149,12 @@ def _sensors(case: Case, controls: Dictionary, snapshot: Snapshot, fields: dict[
         yield from lines or [f'# {_name(function)} = {{ function = {quoted(function)}, column = "NAME" }}']
 
 
-def _columns(case: Case, function: str) -> Iterator[str]:
-    """Those of the files that the user's last run has left."""
+def _columns(case: FoamCase, function: str) -> Iterator[str]:
+    """Yield a line for each column in the files that the user's last run has left."""
     written = list(time_folders(case.path / "postProcessing" / function).values())
     paths = sorted(path for folder in written[-1:] for path in folder.iterdir() if path.is_file())
     for path in paths[:MOST_LISTED]:
-        names, cells = head_of(path)
+        names, cells = read_head(path)
         file = f", file = {quoted(path.name)}" if len(paths) > 1 else ""
         prefix = [function, path.stem] if len(paths) > 1 else [function]
         # Probes have numbers for names, or none.
@@ -185,10 +179,10 @@ def _actuators(snapshot: Snapshot, fields: dict[str, str]) -> Iterator[str]:
             yield f"# {patch.name}: a {patch.type} of {len(patch.faces):,} faces, with centres in {box_text(centres)}"
             for name in fields:
                 with contextlib.suppress(ValueError):
-                    yield from _actuators_of(snapshot, patch, name, fields[name])
+                    yield from _offer_actuators(snapshot, patch, name, fields[name])
 
 
-def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> Iterator[str]:
+def _offer_actuators(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> Iterator[str]:
     """Yield a line for each actuator that a task could have for this field."""
     if word(snapshot.condition(field, patch), "type") not in FIXED_CONDITIONS:
         return
@@ -203,7 +197,7 @@ def _actuators_of(snapshot: Snapshot, patch: Patch, field: str, kind: str) -> It
     for suffix, keys in offers.items():
         with contextlib.suppress(ValueError):
             section = read_section(ActuatorSection, "", tomllib.loads(f"offer = {{ {keys} }}")["offer"])
-            unit = Actuators({suffix: [section]}, snapshot).variables[suffix].unit
+            unit = FoamActuators({suffix: [section]}, snapshot).variables[suffix].unit
             yield f"# {_name(patch.name, suffix)} = {{ {keys} }}{_unit(unit)}"
 
 
@@ -219,7 +213,7 @@ def _axis(snapshot: Snapshot, patch: Patch) -> str:
     return f"origin = {point_text(rotation.origin)}, axis = {point_text(rotation.axis)}"
 
 
-def _entries(case: Case) -> Iterator[str]:
+def _entries(case: FoamCase) -> Iterator[str]:
     yield "[openfoam.entries]  # numbers in the case's dictionaries, for [parameters] and [random]"
     for key in case.entries_if_readable(PROPERTIES):
         with contextlib.suppress(ValueError):
@@ -229,7 +223,7 @@ def _entries(case: Case) -> Iterator[str]:
 
 
 def _name(*parts: str) -> str:
-    """A name that a formula takes without quotes."""
+    """Return a name that a formula takes without quotes."""
     return as_key("_".join(re.findall(r"[^\W_]+", " ".join(parts))))
 
 
@@ -248,7 +242,13 @@ LEAST_DEPTH = 4
 
 
 def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) -> str:
-    """Compare a few solver steps from the first snapshot, and return a line that says so."""
+    """Run a simulator without any action beside the user's own case, and return a line if their fields agree.
+
+    Both take a few solver steps from the first snapshot. The solver must not write into the user's folders, so the case
+    runs in a replica, which has no link to them. It shares few of the simulator's choices: OpenFOAM itself finds the
+    mesh, the files whose names it computes are there, and no condition or schedule is changed. Both get the same fixed
+    time step, since an adjusted one would differ between them.
+    """
     start = coupling.starts[0]
     snapshot = start.snapshot
     with contextlib.ExitStack() as cleanup:
@@ -271,7 +271,7 @@ def compare_with_case(coupling: Coupling, timing: Timing, instance: Instance) ->
         except (PlantFailedError, RuntimeError) as error:
             raise ValueError(f"the case fails without any action: {error}") from error
         settings += f"functions {{ {' '.join(redirections(controls))} }}"
-        rewrite(replica / CONTROL_DICT, appended(content_of(replica / CONTROL_DICT), settings.encode()))
+        rewrite(replica / CONTROL_DICT, appended(read_content(replica / CONTROL_DICT), settings.encode()))
         theirs = _run_replica(programs, solver_command(coupling, word(controls, "application")))
         steps = (1 + COMPARED_PERIODS) * short.substeps
         fields = _compare(theirs, ours, f"{steps} solver steps from the time {snapshot.folder.name}")
@@ -404,14 +404,14 @@ class FoamModel(PlantModel):
     can_record = True
 
     def __init__(self, section: FoamSection, timing: Timing) -> None:
-        case = Case(Path(section.case))
+        case = FoamCase(Path(section.case))
         command = _command(section)
         check_case(case.controls, command)
         snapshots = [case.snapshot(time_s) for time_s in section.snapshots] or [case.latest()]
         held_out = [case.snapshot(time_s) for time_s in section.evaluation_snapshots]
         _check_times(timing, [*snapshots, *held_out])
         parts = read_actuators(section.actuators)
-        actuators = [Actuators(parts, snapshot) for snapshot in (*snapshots, *held_out)]
+        actuators = [FoamActuators(parts, snapshot) for snapshot in (*snapshots, *held_out)]
         starts = tuple(map(Start, (*snapshots, *held_out), (one.boundaries for one in actuators)))
         sensors = read_sensors(section.sensors, snapshots[0])
         entries = read_entries(section.entries, case, [boundary for start in starts for boundary in start.boundaries])
@@ -450,12 +450,15 @@ class FoamModel(PlantModel):
         return len(self._coupling.evaluation_starts)
 
     def files(self) -> list[Path]:
-        """Those of constant, system, the snapshots for training and their meshes, and those that they name."""
+        """Return the files in constant, system, the snapshots for training and their meshes, and all they name."""
         snapshots = [start.snapshot for start in self._coupling.starts]
         return [*_files_in_folders(self._case, snapshots), *self._coupling.named_files.values()]
 
     def digest(self) -> str:
-        """The hash of the files, the sensors, actuators, entries and solver. How that is launched may change."""
+        """Return the hash of the files, the sensors, actuators, entries and solver.
+
+        How that is launched may change.
+        """
         declared = [self._section.sensors, self._section.actuators, self._section.entries]
         digest = hashlib.sha256(json.dumps(declared, sort_keys=True).encode())
         if command := self._coupling.command:
@@ -471,7 +474,14 @@ class FoamModel(PlantModel):
         return digest.hexdigest()
 
     def open(self, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance) -> Plant:
-        """Copy the case into the instance's folder, and try the solver."""
+        """Copy the case, and try the solver.
+
+        Args:
+            inputs: The actuators that each period sets.
+            outputs: The sensors that are read.
+            timing: The episode and its solver steps.
+            instance: The simulator whose folder gets the copy.
+        """
         return FoamPlant(self._coupling, inputs, outputs, timing, instance)
 
     def verify(self, timing: Timing, instance: Instance) -> list[str]:
@@ -480,11 +490,11 @@ class FoamModel(PlantModel):
 
     @classmethod
     def draft(cls, path: Path) -> str | None:
-        """A task file with the case's patches, fields and function objects."""
-        return draft_task(Case(path)) if path.is_dir() else None
+        """Return a task file with the case's patches, fields and function objects."""
+        return draft_task(FoamCase(path)) if path.is_dir() else None
 
 
-def _files_in_folders(case: Case, snapshots: Sequence[Snapshot]) -> list[Path]:
+def _files_in_folders(case: FoamCase, snapshots: Sequence[Snapshot]) -> list[Path]:
     folders = [case.path / "constant", case.path / "system", *(snapshot.folder for snapshot in snapshots)]
     meshes = {folder for snapshot in snapshots for folder in snapshot.mesh.folders if folder.parent not in folders}
     return [file for folder in (*folders, *sorted(meshes)) for file in files_below(folder)]
@@ -499,9 +509,9 @@ def _check_times(timing: Timing, snapshots: Sequence[Snapshot]) -> None:
 
 
 def _solver_words(command: Sequence[str], application: str) -> list[str]:
-    """Those that name the solver: the last that is named like one of OpenFOAM's.
+    """Return the words of a command that name the solver: the last that is named like one of OpenFOAM's.
 
-    Any other program cannot be told from its launcher's arguments, so then all but options and numbers count.
+    Any other program looks like its launcher's arguments, so then all but options and numbers count.
     """
     names = [Path(part).name for part in command]
     solvers = [name for name in names if name == application or re.fullmatch(r"[a-z]\w*Foam\w*", name)]

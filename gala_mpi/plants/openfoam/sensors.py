@@ -1,16 +1,12 @@
-"""The section [openfoam.sensors]: probes of fields, and columns of the case's function objects. Local.
+"""The section [openfoam.sensors]: probes of fields, and columns of the case's function objects.
 
-Both are read from the files of function objects: those of the probes are ours. Errors are ValueError.
+Both are read as they grow from the files below postProcessing; the function objects of the probes are ours. The last
+comment line names the columns. Their order, and whether a vector's components have names, differ between versions of
+OpenFOAM.
 
-The files that function objects write below postProcessing, read as they grow. Errors are ValueError. Local.
-
-The last comment line names the columns. Their order, and whether a vector's components have names, differ between
-versions of OpenFOAM.
-
-The case's own function objects, and what an episode changes of them so that sensors read current values.
-
-Only a function that is known to leave the flow alone gets another schedule. Any other runs when the case says, and
-where an episode cannot keep to that, or a sensor could be stale for it, the case is refused with a ValueError.
+So that sensors read current values, a function that is known to leave the flow alone may get another schedule. Any
+other runs when the case says. Where an episode cannot keep to that, or a sensor could be stale for it, the case is
+refused. Errors are ValueError.
 """
 
 from __future__ import annotations
@@ -63,7 +59,7 @@ class SensorSection(Section, frozen=True):
 
 
 @dataclass(frozen=True)
-class Sensor:
+class FoamSensor:
     """A `column` of a function object's `file`, by name, or by position from 1 after the time.
 
     Attributes:
@@ -87,9 +83,9 @@ class Sensor:
         return f"mean({self.name})"
 
 
-def read_sensors(tables: Mapping[str, Any], snapshot: Snapshot) -> dict[str, Sensor]:
+def read_sensors(tables: Mapping[str, Any], snapshot: Snapshot) -> dict[str, FoamSensor]:
     """Read the section [openfoam.sensors]. The probes of one field share a function object."""
-    sensors: dict[str, Sensor] = {}
+    sensors: dict[str, FoamSensor] = {}
     probes: dict[str, int] = {}
     for name, table in tables.items():
         section = read_section(SensorSection, f"openfoam.sensors.{name}", table)
@@ -103,11 +99,13 @@ def read_sensors(tables: Mapping[str, Any], snapshot: Snapshot) -> dict[str, Sen
             function = f"galaProbes{list(probes).index(field)}"
             point = section.require("at")
             unit = section.unit or snapshot.unit(field)
-            sensors[name] = Sensor(name, function, probes[field], field, component=component, unit=unit, point=point)
+            sensors[name] = FoamSensor(
+                name, function, probes[field], field, component=component, unit=unit, point=point
+            )
         else:
             function = section.require("function")
             column = section.require("column")
-            sensors[name] = Sensor(name, function, column, section.file, section.row, component, section.unit)
+            sensors[name] = FoamSensor(name, function, column, section.file, section.row, component, section.unit)
     return sensors
 
 
@@ -118,8 +116,8 @@ HEAD_BYTES = 2**20
 NOT_FOUND = -1e299
 
 
-def head_of(path: Path) -> tuple[list[str], list[str]]:
-    """The names of a file's columns, and its first row; either may be empty."""
+def read_head(path: Path) -> tuple[list[str], list[str]]:
+    """Return the names of a file's columns, and its first row; either may be empty."""
     with path.open("rb") as file:
         lines = file.read(HEAD_BYTES).decode(errors="replace").splitlines()
     names: list[str] = []
@@ -136,14 +134,14 @@ def head_of(path: Path) -> tuple[list[str], list[str]]:
 class Sensors:
     """The `sensors` in the `results` folder of a solver that began at `start_s`, and has written its first rows."""
 
-    def __init__(self, results: Path, sensors: Sequence[Sensor], start_s: float) -> None:
-        by_file: dict[Path, list[Sensor]] = {}
+    def __init__(self, results: Path, sensors: Sequence[FoamSensor], start_s: float) -> None:
+        by_file: dict[Path, list[FoamSensor]] = {}
         for sensor in sensors:
-            by_file.setdefault(_file_of(sensor, results), []).append(sensor)
+            by_file.setdefault(_find_file(sensor, results), []).append(sensor)
         self._files = [GrowingFile(path, its_sensors, start_s) for path, its_sensors in by_file.items()]
 
     def read(self) -> dict[str, float]:
-        """Each sensor's latest value, and under its `mean_name` its mean over the time since the last call."""
+        """Return each sensor's latest value, and under its `mean_name` its mean over the time since the last call."""
         values: dict[str, float] = {}
         for file in self._files:
             values |= file.read()
@@ -162,16 +160,16 @@ class Sensors:
 class GrowingFile:
     """One file, with the sensors that read it."""
 
-    def __init__(self, path: Path, sensors: Sequence[Sensor], start_s: float) -> None:
+    def __init__(self, path: Path, sensors: Sequence[FoamSensor], start_s: float) -> None:
         self._path = path
         self._offset = 0
         self.last_s = start_s
         self.function = sensors[0].function
-        names, cells = head_of(path)
+        names, cells = read_head(path)
         self._positions = [(sensor, _position(sensor, names, cells)) for sensor in sensors]
 
     def read(self) -> dict[str, float]:
-        """The last of the new rows, and their means, for which each counts for the time since the one before."""
+        """Return the last of the new rows, and their means, for which each counts for the time since the one before."""
         with self._path.open("rb", buffering=0) as file:
             file.seek(self._offset)
             text = file.readall().rpartition(b"\n")[0]
@@ -184,7 +182,7 @@ class GrowingFile:
         self.last_s = float(rows[-1][0])
         return values
 
-    def _last_and_mean(self, sensor: Sensor, position: int, rows: list[list[str]]) -> tuple[float, float]:
+    def _last_and_mean(self, sensor: FoamSensor, position: int, rows: list[list[str]]) -> tuple[float, float]:
         value = 0.0
         total = 0.0
         last_s = self.last_s
@@ -214,7 +212,7 @@ def _flat(cells: Sequence[str]) -> list[str]:
     return [part for cell in cells for part in (cell[1:-1].split() if cell[0] == "(" else [cell])]
 
 
-def _file_of(sensor: Sensor, results: Path) -> Path:
+def _find_file(sensor: FoamSensor, results: Path) -> Path:
     paths = sorted(path for path in (results / sensor.function).glob("*/*") if path.is_file())
     label = f"the sensor {sensor.name}"
     if not paths and sensor.point:
@@ -228,14 +226,14 @@ def _file_of(sensor: Sensor, results: Path) -> Path:
                 f"{label}: {sensor.function} has no file {excerpt(sensor.file)}; {nearest(sensor.file, names)}"
             )
         return paths[names.index(sensor.file)]
-    fitting = paths if len(paths) == 1 else [path for path in paths if sensor.column in head_of(path)[0]]
+    fitting = paths if len(paths) == 1 else [path for path in paths if sensor.column in read_head(path)[0]]
     if len(fitting) != 1:
         raise ValueError(f"{label}: {sensor.function} writes {', '.join(names)}; choose one by the key file")
     return fitting[0]
 
 
-def _position(sensor: Sensor, names: list[str], cells: list[str]) -> int:
-    """Where a sensor's number stands in a row without parentheses."""
+def _position(sensor: FoamSensor, names: list[str], cells: list[str]) -> int:
+    """Return where a sensor's number stands in a row without parentheses."""
     label = f"the sensor {sensor.name}"
     if isinstance(sensor.column, int):
         index = sensor.column
@@ -259,7 +257,7 @@ def _position(sensor: Sensor, names: list[str], cells: list[str]) -> int:
     return len(_flat(cells[:index])) + components.index(sensor.component)
 
 
-def _check_number(sensor: Sensor, text: str) -> None:
+def _check_number(sensor: FoamSensor, text: str) -> None:
     try:
         value = float(text)
     except ValueError:
@@ -306,7 +304,7 @@ class Functions:
         is_solved: Whether the solver itself keeps the field of a name current.
     """
 
-    def __init__(self, controls: Dictionary, sensors: Sequence[Sensor], is_solved: Callable[[str], bool]) -> None:
+    def __init__(self, controls: Dictionary, sensors: Sequence[FoamSensor], is_solved: Callable[[str], bool]) -> None:
         self._enabled = enabled_functions(controls)
         self._sensors = sensors
         self._is_solved = is_solved
@@ -334,7 +332,7 @@ class Functions:
                     yield f"{name} {{ controlMode time; timeStart -1e30; timeEnd 1e30; }}"
 
     def _may_act(self, entries: Dictionary) -> bool:
-        """Any function acts that stores its result in a field of the solver."""
+        """Return whether a function may act on the flow, as any does whose result is a field of the solver."""
         return word(entries, "type") not in DERIVING | WRITING or self._is_solved(word(entries, "result"))
 
     def _check_schedule(self, name: str, period_s: float) -> None:
@@ -374,7 +372,7 @@ class Functions:
                     )
 
     def _is_current(self, field: str, functions: Sequence[Dictionary]) -> bool:
-        """Whether a field is the solver's, or one of these functions is known to derive it from such fields."""
+        """Return whether a field is the solver's, or one of these functions is known to derive it from such fields."""
         return self._is_solved(field) or any(
             _derives(entries, field) and all(self._is_current(one, functions[:index]) for one in _input_fields(entries))
             for index, entries in enumerate(functions)
@@ -422,7 +420,7 @@ def _sparse_verbs(entries: Dictionary) -> list[str]:
 
 
 def _always_runs(entries: Dictionary, span_s: tuple[float, float]) -> bool:
-    """Whether a function executes at every step between two times."""
+    """Return whether a function executes at every step between two times."""
     start_s = number(entries, "timeStart") if "timeStart" in entries else -math.inf
     end_s = number(entries, "timeEnd") if "timeEnd" in entries else math.inf
     is_open = start_s is not None and end_s is not None and start_s <= span_s[0] and span_s[1] <= end_s
@@ -435,7 +433,10 @@ def _input_fields(entries: Dictionary) -> list[str]:
 
 
 def _derives(entries: Dictionary, field: str) -> bool:
-    """Whether a function is known to derive a field. Without a `result`, that is named like vorticity or mag(U)."""
+    """Return whether a function is known to derive a field.
+
+    Without a `result`, that is named like vorticity or mag(U).
+    """
     kind = word(entries, "type")
     if "result" in entries:
         return kind in DERIVING and field == word(entries, "result")

@@ -1,16 +1,15 @@
-"""One simulator of an OpenFOAM case: a copy of the case, and a solver's process for each episode. Local.
+"""One simulator of an OpenFOAM case: a copy of the case, and a solver's process for each episode.
 
-OpenFOAM's programs as child processes, which die with the rank and write to one bounded log. Local.
+OpenFOAM's programs are child processes, which die with the rank and write to one bounded log.
 
-Holds a solver at the end of each period, with two named pipes in place of files that it writes anyway. Local.
+The solver is held at the end of each period by two named pipes, in place of files that it writes anyway. Its first rank
+writes a line into `arrival`, and then one into `departure`. Only it writes lines, and only we read. We shut a pipe by
+filling it, so that the solver's next write blocks. One of the two is always shut, so the solver cannot pass a period's
+end however late we are:
 
-At the end of a period the solver's first rank writes a line into `arrival`, and then one into `departure`. Only it
-writes lines, and only we read. We shut a pipe by filling it, so that the solver's next write blocks. One of the two is
-always shut, so the solver cannot pass a period's end however late we are:
-
-1. The solver writes to `arrival`, and blocks at `departure`. We read its line, and its results.
-2. We shut `arrival`, and empty `departure`. The solver writes there, and computes the next period.
-3. We read that line, shut `departure`, and empty `arrival`.
+  1. The solver writes to `arrival`, and blocks at `departure`. We read its line, and its results.
+  2. We shut `arrival`, and empty `departure`. The solver writes there, and computes the next period.
+  3. We read that line, shut `departure`, and empty `arrival`.
 
 A pipe is filled only after its line has been read, when the solver cannot write to it before it has passed the other.
 """
@@ -35,7 +34,7 @@ from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.solvers.log import MARK, LogLimit, open_log, quoted, solver_log_path
 from gala_mpi.envs.workers.process_tree import ProcessTree, child_environment
 from gala_mpi.envs.workers.reaper import own_reaper
-from gala_mpi.plants.openfoam.actuators import MRF_PROPERTIES, Boundary, Entry
+from gala_mpi.plants.openfoam.actuators import MRF_PROPERTIES, Boundary, FoamEntry
 from gala_mpi.plants.openfoam.case import Snapshot, check_installation, time_folders, time_step_s
 from gala_mpi.plants.openfoam.case_copy import (
     ARRIVAL,
@@ -48,8 +47,8 @@ from gala_mpi.plants.openfoam.case_copy import (
     time_name,
     working_folder,
 )
-from gala_mpi.plants.openfoam.foam_file import Dictionary, Place, Reader
-from gala_mpi.plants.openfoam.sensors import Sensor, Sensors
+from gala_mpi.plants.openfoam.foam_file import Dictionary, Reader, TextSpan
+from gala_mpi.plants.openfoam.sensors import FoamSensor, Sensors
 from gala_mpi.plants.plant import Plant, PlantFailedError, Timing, Value
 
 END_WITHIN_S = 5.0
@@ -72,7 +71,7 @@ class Programs:
 
     def __init__(self, case: Path, folder: Path) -> None:
         self._case = case
-        self._variables = child_environment() | _installation() | {"PWD": _name_of(case)}
+        self._variables = child_environment() | _installation() | {"PWD": _working_folder_name(case)}
         self._log_path = solver_log_path(folder)
         self._log = open_log(self._log_path)
         self._limit = LogLimit([self._log_path], self._log)
@@ -122,11 +121,11 @@ class Programs:
         return list(time_folders(self._case).values())[-1]
 
     def is_running(self) -> bool:
-        """Whether the last program is still running."""
+        """Return whether the last program is still running."""
         return self._tree is not None and self._tree.process.poll() is None
 
     def failure(self) -> Exception:
-        """Why the last program has ended: PlantFailedError if it has diverged, and otherwise RuntimeError."""
+        """Return why the last program has ended: PlantFailedError if it has diverged, and otherwise RuntimeError."""
         assert self._tree, "a program was started"
         code = self._tree.process.returncode
         ending = f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
@@ -169,13 +168,16 @@ class Programs:
         self._log.close()
 
 
-def _name_of(case: Path) -> str:
-    """A name of the working folder `case` that OpenFOAM takes. It reads $PWD, if that leads to the same folder."""
+def _working_folder_name(case: Path) -> str:
+    """Return a name of the working folder `case` that OpenFOAM takes.
+
+    It reads $PWD, if that leads to the same folder.
+    """
     return "/proc/self/cwd" if NOT_IN_FILE_NAMES.search(str(case)) else str(case)
 
 
 def _installation() -> dict[str, str]:
-    """Debian's OpenFOAM finds its own files only through a variable, which nothing sets."""
+    """Return the variable through which Debian's OpenFOAM finds its own files, since nothing else sets it."""
     program = shutil.which("foamDictionary")
     if program is None or "WM_PROJECT_DIR" in child_environment():
         return {}
@@ -201,7 +203,7 @@ class Gate:
             self._opened = opened.pop_all()
 
     def wait(self) -> float | None:
-        """The solver's time once it is held, or None if it has ended."""
+        """Wait until the solver is held, and return its time, or None if it has ended."""
         line = self._arrival.next_row()
         return float(line.split()[0]) if line else None
 
@@ -228,12 +230,12 @@ class Pipe:
         self._poller.register(self._fd, select.POLLIN)
 
     def shut(self) -> None:
-        """Fill it. It must be empty, unless the solver has died in the middle of a line."""
+        """Fill the pipe. It must be empty, unless the solver has died in the middle of a line."""
         with contextlib.suppress(BlockingIOError):
             os.write(self._fd, self._filling)
 
     def next_row(self) -> bytes:
-        """Empty it, and read until a line that is no comment is complete. That is empty if the solver has ended."""
+        """Empty the pipe, and read a whole line that is no comment. That is empty if the solver has ended."""
         received = b""
         while True:
             if self._poller.poll(LOOK_EVERY_MS):
@@ -245,7 +247,7 @@ class Pipe:
                 return b""
 
     def close(self) -> None:
-        """Close it."""
+        """Close the pipe."""
         os.close(self._fd)
 
 
@@ -273,8 +275,8 @@ class Coupling:
     command: tuple[str, ...]
     starts: tuple[Start, ...]
     evaluation_starts: tuple[Start, ...]
-    sensors: Mapping[str, Sensor]
-    entries: Mapping[str, Entry]
+    sensors: Mapping[str, FoamSensor]
+    entries: Mapping[str, FoamEntry]
     named_files: Mapping[Path, Path]
     defaults: Mapping[str, float]
     gate_field: str
@@ -282,7 +284,7 @@ class Coupling:
 
 
 class FoamPlant(Plant):
-    """Copies the case, and plays one period as a trial. Raises ValueError and OSError if that fails."""
+    """One simulator, which copies the case and tries one period. Raises ValueError and OSError if that fails."""
 
     def __init__(
         self, coupling: Coupling, inputs: Sequence[str], outputs: Sequence[str], timing: Timing, instance: Instance
@@ -299,7 +301,7 @@ class FoamPlant(Plant):
         self._is_evaluation = instance.evaluation
         self._generator: np.random.Generator | None = None
         self._turn = 0
-        self._played = 0
+        self._elapsed_periods = 0
         self._record: Path | None = None
         self._values: dict[str, float] = {}
         self._gate: Gate | None = None
@@ -322,7 +324,7 @@ class FoamPlant(Plant):
             self._cleanup = cleanup.pop_all()
 
     def start(self, parameters: Mapping[str, Value], inputs: Sequence[float], generator: np.random.Generator) -> None:
-        """Start the solver from one of the snapshots, and play a period with these inputs."""
+        """Start the solver from one of the snapshots, and run a period with these inputs."""
         given = {name: float(value) for name, value in parameters.items()}
         given.update(zip(self._inputs, inputs, strict=True))
         writes_fields = self._record is not None and not self._record.exists()
@@ -333,24 +335,24 @@ class FoamPlant(Plant):
         assert self._gate, "an episode has begun"
         self._values.update(zip(self._inputs, inputs[-1], strict=True))
         with naming_full_disk(self._copy.path):
-            self._write_tables(self._played + 1)
+            self._write_tables(self._elapsed_periods + 1)
             self._gate.release()
             self._finish_period(self._gate)
         return False
 
     def read(self) -> list[float]:
-        """The sensors at the period's end, or their means over it."""
+        """Return the sensors at the period's end, or their means over it."""
         return [self._values[name] for name in self._outputs]
 
     def run_uncontrolled(self) -> Path:
         """Run an episode from the first snapshot without setting anything, and return the last time that it writes."""
         self._begin(self._starts[0], {}, writes_fields=True)
-        while self._played < self._periods:
+        while self._elapsed_periods < self._periods:
             self.advance([[]])
         return self._programs.latest_time()
 
     def record(self, folder: Path) -> None:
-        """From now on the solver writes its fields, as often as the case's controlDict says."""
+        """Let the solver write its fields from now on, as often as the case's controlDict says."""
         self._record = folder
 
     def close(self) -> None:
@@ -379,16 +381,19 @@ class FoamPlant(Plant):
     def _begin(self, start: Start, given: Mapping[str, float], *, writes_fields: bool = False) -> None:
         self._end_episode()
         self._start = start
-        self._played = 0
+        self._elapsed_periods = 0
         self._values = {**self._coupling.defaults, **given}
         with naming_full_disk(self._copy.path):
             self._prepare_case(start, given, writes_fields=writes_fields)
-            self._gate = Gate(self._pipe_of(ARRIVAL), self._pipe_of(DEPARTURE), self._programs.is_running)
+            self._gate = Gate(self._make_pipe_path(ARRIVAL), self._make_pipe_path(DEPARTURE), self._programs.is_running)
             self._programs.start(self._command)
             self._finish_period(self._gate)
 
-    def _pipe_of(self, function: str) -> Path:
-        """Where a function object of the gate writes. v2412 names the folder by the start, v1912 by the first row."""
+    def _make_pipe_path(self, function: str) -> Path:
+        """Return where a function object of the gate writes.
+
+        v2412 names the folder by the start, v1912 by the first row.
+        """
         start_s = self._start.snapshot.time_s
         folder = self._copy.results / function / time_name(start_s)
         folder.mkdir(parents=True)
@@ -401,7 +406,7 @@ class FoamPlant(Plant):
         additions = {CONTROL_DICT: self._coupling.settings + controls}
         if releases := "\n".join(_frame_releases(start.boundaries)):
             additions[Path(MRF_PROPERTIES)] = releases
-        replacements: dict[Path, dict[Place, str]] = {}
+        replacements: dict[Path, dict[TextSpan, str]] = {}
         for name, entry in self._coupling.entries.items():
             if name in given:
                 replacements.setdefault(entry.file, {})[entry.place] = entry.setting(given[name])
@@ -423,9 +428,9 @@ class FoamPlant(Plant):
 
     def _finish_period(self, gate: Gate) -> None:
         """Wait until the solver is held at the period's end, and read the sensors."""
-        self._played += 1
+        self._elapsed_periods += 1
         start_s = self._start.snapshot.time_s
-        expected_s = start_s + self._played * self._period_s
+        expected_s = start_s + self._elapsed_periods * self._period_s
         held_s = gate.wait()
         if held_s is None:
             raise self._failure()
@@ -440,7 +445,7 @@ class FoamPlant(Plant):
         self._sensors.check_reached(expected_s - LATENESS * self._period_s)
 
     def _failure(self) -> Exception:
-        """Why the solver has ended. If its time step has collapsed, it has written that time, with the step."""
+        """Return why the solver has ended. If its time step has collapsed, it has written that time, with the step."""
         for folder in self._copy.written_times():
             if 0 < (step_s := time_step_s(folder)) < self._controls.shortest_step_s:
                 return PlantFailedError(f"the solver's time step fell to {step_s:.2g} s")
@@ -450,7 +455,7 @@ class FoamPlant(Plant):
         self._programs.stop()
         if self._gate:
             self._gate.close()
-            if self._record and self._played > self._uncontrolled_periods:
+            if self._record and self._elapsed_periods > self._uncontrolled_periods:
                 self._copy.save(self._record)
         self._gate = None
         self._sensors = None

@@ -50,13 +50,15 @@ def run(options: JobsOptions) -> int:
         missing = [name for name in files if not os.path.lexists(folder / name)]
         for name in missing:
             _write(folder / name, files[name])
-        kept = [name for name in files if not (folder / name).is_file() or (folder / name).read_bytes() != files[name]]
+        different = [
+            name for name in files if not (folder / name).is_file() or (folder / name).read_bytes() != files[name]
+        ]
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror}"
         raise ConfigError("DIR", str(options.dir), f"a folder that can be written ({reason})") from error
     say(f"{folder}: wrote {len(missing)} of {len(files)} files")
-    if kept:
-        say(f"kept, but different from this version's (to update, move them away): {', '.join(kept)}")
+    if different:
+        say(f"kept, but different from this version's (to update, move them away): {', '.join(different)}")
     say("next, under Slurm (for PBS and LSF, read jobs/train.pbs or jobs/train.lsf):")
     say(f"  cd {shlex.quote(str(folder.parent.absolute()))}")
     say("  $EDITOR jobs/env.sh jobs/train.sbatch    # the lines marked <...>")

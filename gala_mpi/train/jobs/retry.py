@@ -34,7 +34,7 @@ LINGER_S = 60
 NO_COMMAND = (126, 127)
 
 
-class Action(StrEnum):
+class JobAction(StrEnum):
     """What the job script does next."""
 
     START = auto()  # launch the ranks, and wait for the launcher
@@ -133,8 +133,8 @@ class RetryPolicy:
         self.observed = observed
         self.messages: list[str] = []
 
-    def decide(self) -> Action:
-        """The job script's next action."""
+    def decide(self) -> JobAction:
+        """Return the job script's next action."""
         match self.state.phase:
             case Phase.SURVEY:
                 return self._survey()
@@ -145,15 +145,15 @@ class RetryPolicy:
             case Phase.FAILED:
                 return self._after_failure()
 
-    def _survey(self) -> Action:
-        """A run that had finished before this job is to train on, with the job's larger budget."""
+    def _survey(self) -> JobAction:
+        """Note a run that had finished before this job. It is to train on, with the job's larger budget."""
         state = self.state
         observed = self.observed
         if observed.run_finished:
             state.older = f"{state.older}|{observed.run_segment} {observed.out}".removeprefix("|")
-        return Action.RETURN
+        return JobAction.RETURN
 
-    def _before_launch(self) -> Action:
+    def _before_launch(self) -> JobAction:
         state = self.state
         observed = self.observed
         state.steps_before = observed.run_steps
@@ -164,7 +164,7 @@ class RetryPolicy:
         ):
             self.messages.append(f"{observed.out}: has ended already")
             state.code = observed.run_code or EXIT_OK
-            return Action.RETURN
+            return JobAction.RETURN
         if observed.run_code == EXIT_HELD:
             return self._wait_for_holder()
         if observed.signalled:
@@ -172,10 +172,10 @@ class RetryPolicy:
         state.phase = Phase.LAUNCHED
         state.segment_before = observed.run_segment
         state.lingered_s = 0
-        return Action.START
+        return JobAction.START
 
-    def _after_launch(self) -> Action:
-        """The run's record outranks the launcher, which may return 0 after a signal, or 137 for one killed rank."""
+    def _after_launch(self) -> JobAction:
+        """Decide by the run's record, as a launcher may return 0 after a signal, or 137 for one killed rank."""
         state = self.state
         observed = self.observed
         if observed.run_code is None or observed.run_segment == state.segment_before:
@@ -196,7 +196,7 @@ class RetryPolicy:
             return self._retry(code, f"{cause}; resuming from its checkpoints")
         return self._wait_for_holder() if code == EXIT_HELD else self._finish(code)
 
-    def _never_began(self) -> Action:
+    def _never_began(self) -> JobAction:
         observed = self.observed
         code = observed.launched or EXIT_ERROR
         if (code > EXIT_HELD or code == EXIT_ERROR) and observed.job_is_ending:
@@ -209,22 +209,22 @@ class RetryPolicy:
             transient = True
         elif observed.nodes_answer is None:
             # Launchers also return 1 for a dead node.
-            return Action.PROBE
+            return JobAction.PROBE
         else:
             transient = not observed.nodes_answer
         if transient:
             return self._retry(code, f"MPI did not start (exit code {code}); retrying")
         return self._wait_for_holder() if code == EXIT_HELD else self._finish(code)
 
-    def _retry(self, code: int, message: str) -> Action:
+    def _retry(self, code: int, message: str) -> JobAction:
         if not self._count_start():
             return self._finish(code)
         self.messages.append(message)
         self.state.phase = Phase.FAILED
-        return Action.PROBE
+        return JobAction.PROBE
 
-    def _after_failure(self) -> Action:
-        """The scheduler moves a job off a dead node once it notices: the starts must not be used up before."""
+    def _after_failure(self) -> JobAction:
+        """Start again, or wait for the scheduler to notice a dead node, lest the starts be used up before."""
         observed = self.observed
         # Only Slurm's nodes can be probed. Elsewhere, wait before the last start.
         unsure = observed.scheduler != "slurm" and self.state.idle + 1 == observed.most_idle
@@ -235,20 +235,20 @@ class RetryPolicy:
         )
         return self._wait(observed.dead_node_s, Phase.READY)
 
-    def _wait_for_holder(self) -> Action:
+    def _wait_for_holder(self) -> JobAction:
         if self.observed.signalled or self.state.waited_s >= self.observed.held_s:
             return self._finish(EXIT_HELD)
         self.messages.append(f"another job is still using {self.observed.out}: waiting for it")
         self.state.waited_s += HELD_POLL_S
         return self._wait(HELD_POLL_S, Phase.READY)
 
-    def _wait(self, pause_s: int, then: Phase) -> Action:
+    def _wait(self, pause_s: int, then: Phase) -> JobAction:
         self.state.pause_s = pause_s
         self.state.phase = then
-        return Action.WAIT
+        return JobAction.WAIT
 
-    def _finish(self, code: int) -> Action:
-        """No further launch in this allocation."""
+    def _finish(self, code: int) -> JobAction:
+        """Requeue or return, with no further launch in this allocation."""
         state = self.state
         observed = self.observed
         state.code = code
@@ -256,22 +256,22 @@ class RetryPolicy:
             state.held = 0
             # Early preemption is not the job's fault.
             excused = observed.preempted and not observed.warned
-            return Action.REQUEUE if excused or self._count_start() else Action.RETURN
+            return JobAction.REQUEUE if excused or self._count_start() else JobAction.RETURN
         if code == EXIT_HELD and self._may_requeue(held=True):
             state.idle = 0
             state.held += 1
             if state.held < observed.most_held:
-                return Action.REQUEUE
+                return JobAction.REQUEUE
             self.messages.append(
                 f"another job has been using {observed.out} for {format_count(state.held, 'start')} of this one"
             )
-            return Action.RETURN
+            return JobAction.RETURN
         if observed.run_steps > state.steps_before or observed.run_finished:
             state.idle = state.held = 0
-        return Action.RETURN if observed.job_restarts in (None, observed.restarts) else Action.REQUEUED
+        return JobAction.RETURN if observed.job_restarts in (None, observed.restarts) else JobAction.REQUEUED
 
     def _count_start(self) -> bool:
-        """Count this start if it made no progress; returns whether another is allowed."""
+        """Count this start if it made no progress, and return whether another is allowed."""
         state = self.state
         steps = self.observed.run_steps
         # A start that the scheduler killed may have made progress without recording it here.
@@ -292,7 +292,7 @@ class RetryPolicy:
         return False
 
     def _may_requeue(self, *, held: bool) -> bool:
-        """Yes at the time limit, after preemption, or behind another job; no if cancelled or requeued already."""
+        """Allow that at the time limit, after preemption or behind another job, unless cancelled or requeued."""
         observed = self.observed
         if observed.scheduler != "slurm":
             return not observed.ended and (observed.warned or held)

@@ -11,7 +11,7 @@ from gala_mpi.cli.inspect import draft_task
 from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError
 from gala_mpi.plants.openfoam.actuators import find_axis
-from gala_mpi.plants.openfoam.case import Case, Faces
+from gala_mpi.plants.openfoam.case import Faces, FoamCase
 from gala_mpi.plants.openfoam.foam_file import number, read_dictionary
 from gala_mpi.plants.plant_env import PlantEnv
 
@@ -67,10 +67,10 @@ def test_a_list_of_patches_needs_no_count(tmp_path):
 
 
 def test_moved_points_are_sought_back_through_earlier_times(tmp_path):
-    case = Case(channel(tmp_path))
+    case = FoamCase(channel(tmp_path))
     moved = [tuple(point) for point in (case.latest().mesh.points + 7).tolist()]
     write(tmp_path / "1/polyMesh/points", listed(moved, "ascii"), "vectorField")
-    assert [Case(tmp_path).snapshot(time_s).mesh.points.min() for time_s in (0.5, 2)] == [0, 7]
+    assert [FoamCase(tmp_path).snapshot(time_s).mesh.points.min() for time_s in (0.5, 2)] == [0, 7]
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ from gala_mpi.cli.inspect import draft_task
 from gala_mpi.envs.instance import Instance, temporary_root
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.plants.openfoam.actuators import Actuators, read_actuators
-from gala_mpi.plants.openfoam.case import Case, unit_of
+from gala_mpi.plants.openfoam.actuators import FoamActuators, read_actuators
+from gala_mpi.plants.openfoam.case import FoamCase, parse_unit
 from gala_mpi.plants.openfoam.foam_file import field_values, number, read_dictionary
-from gala_mpi.plants.openfoam.sensors import Sensor, Sensors
+from gala_mpi.plants.openfoam.sensors import FoamSensor, Sensors
 from gala_mpi.plants.openfoam.simulation import Gate, Programs
 from gala_mpi.plants.task import load_task
 from gala_mpi.settings import EnvironmentConfig
@@ -30,7 +30,7 @@ LEFT = "box = [[0, -1, 0], [1, 1, 1]]"
 
 
 def values_of(case, text, **actions):
-    actuators = Actuators(read_actuators(tomllib.loads(text)), Case(case).latest())
+    actuators = FoamActuators(read_actuators(tomllib.loads(text)), FoamCase(case).latest())
     return {(one.patch, one.field): one.values(actions) for one in actuators.boundaries}, actuators.variables
 
 
@@ -94,7 +94,9 @@ def test_dictionaries_are_read_as_openfoam_merges_them(tmp_path):
     assert entries["div(phi,U)"] == ["Gauss", "linear"]
     assert number(entries, "computed") is None
     assert field_values(entries, "field").tolist() == [[4, 0, 0]]
-    units = [unit_of(f"[ {powers} ]".split()) for powers in ("1 -1 -2 0 0", "0 0 -1 0 0", "0 0 0 0 0", "1 -1 -1 0 0")]
+    units = [
+        parse_unit(f"[ {powers} ]".split()) for powers in ("1 -1 -2 0 0", "0 0 -1 0 0", "0 0 0 0 0", "1 -1 -1 0 0")
+    ]
     assert units == ["Pa", "1/s", "", "kg/(m.s)"]
 
 
@@ -268,7 +270,7 @@ def sensors_of(folder, **keys):
     for name, text in TABLES.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    return Sensors(folder, [Sensor("s", **keys)], 1.0)
+    return Sensors(folder, [FoamSensor("s", **keys)], 1.0)
 
 
 @pytest.mark.parametrize(

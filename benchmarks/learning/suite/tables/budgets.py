@@ -35,7 +35,7 @@ def auto_table() -> str:
     columns = [[*TASKS, f"tasks within {TOLERANCE:g} of the best", "runs below 0"]]
     for factor in FACTORS:
         choices = {
-            run.task: run.get("choice") for run in published("budgets", player=AUTO_CHOICE, budget_factor=factor)
+            run.task: run.get("choice") for run in published("budgets", method=AUTO_CHOICE, budget_factor=factor)
         }
         scores = {task: _scores(choices[task], task, factor) for task in TASKS}
         better = {task: _better_algorithm(choices[task], task, factor) for task in TASKS}

@@ -17,7 +17,7 @@ MOST_COLUMNS = 3
 
 def draw_seeds(panel: Any, runs: Sequence[Run], sign: int = 1, **look: Any) -> None:
     """Draw the returns times `sign`. Curves are aligned at their ends, and a point at which one diverged is a gap."""
-    if runs[0].player in UNTRAINED:
+    if runs[0].method in UNTRAINED:
         panel.axhline(sign * np.array(runs[0].mean_return, float), linewidth=1, **look)
         return
     curves = [run.curve or [(run.steps, run.mean_return)] for run in runs]

@@ -89,7 +89,7 @@ def robustness_table() -> str:
     """
     from gala_analysis.compare import estimate, middle
 
-    ours = published("robustness", player=OURS)
+    ours = published("robustness", method=OURS)
     games = sorted({run.task for run in ours})
     rows = []
     for ranks, method in ((ranks, method) for ranks in (4, 16) for method in ("synchronous", "ring")):
@@ -97,7 +97,7 @@ def robustness_table() -> str:
         reached = 0
         scores = []
         for game in games:
-            level = mean(_returns(published("robustness", player=ZOO_A2C, task=game)))
+            level = mean(_returns(published("robustness", method=ZOO_A2C, task=game)))
             everyone = _returns(matching(ours, task=game))
             own = np.array(_returns(matching(runs, task=game)))
             reached += int((own >= level).sum())

@@ -55,9 +55,9 @@ def cell(plant: str, row: Sequence[Run]) -> str:
         return ""
     text = "; ".join(_number(run.mean_return) for run in runs)
     steps = max(run.steps for run in runs)
-    if runs[0].player == CONTROLLER:
+    if runs[0].method == CONTROLLER:
         return f"{COLUMNS[plant].controller}: {text}"
-    if runs[0].player != NO_CONTROL and abs(steps / COLUMNS[plant].steps - 1) > STEPS_TOLERANCE:
+    if runs[0].method != NO_CONTROL and abs(steps / COLUMNS[plant].steps - 1) > STEPS_TOLERANCE:
         return f"{text} (at {steps:,})"
     return text
 
@@ -89,7 +89,7 @@ def draw_plants(runs: Sequence[Run], path: Path) -> None:
     from gala_analysis.style import GREY, drawing, look
 
     rows = _rows(runs)
-    learners = [name for name, own in rows.items() if own[0].player not in UNTRAINED]
+    learners = [name for name, own in rows.items() if own[0].method not in UNTRAINED]
     looks = {name: look(index) for index, name in enumerate(learners)}
     looks[TITLES[NO_CONTROL]] = {"color": GREY, "linestyle": ":"}
     looks[TITLES[CONTROLLER]] = {"color": "black", "linestyle": "-"}
