@@ -1,15 +1,12 @@
-"""A user's controller, such as a PID: code that maps observations to actions, in the environment's own terms.
+"""Controllers that need no network: a user's own, such as a PID, and the other baselines.
 
-A controller is a function `observation -> action`, a class that is instantiated without arguments, or a callable
-object. Each row (a simulator, or one of its agents) has an instance of its own, with its own globals, class attributes
-and closures. At the start of each episode its `reset()` is called if it has one; otherwise it is loaded anew.
+A user's controller is a function `observation -> action` in the environment's own terms, a class that is instantiated
+without arguments, or a callable object. Each row (a simulator, or one of its agents) has an instance of its own, with
+its own globals, class attributes and closures. At the start of each episode its `reset()` is called if it has one;
+otherwise it is loaded anew. Digests of its files and gains reveal a later edit.
 
 State in compiled code cannot be copied. If a controller may have any, one more instance, the twin, gets the first
 observations of row 0 too. Unless the two answer alike, the controller is refused.
-
-Baselines: `random`, `zero`, a constant action, or a user's controller, with which a policy is compared.
-
-Digests of a base controller's files and gains, by which a later edit is noticed.
 """
 
 from __future__ import annotations
@@ -45,6 +42,12 @@ ALL_ROWS = slice(None)
 BLOCK_SIZE = 8
 # Enough for a controller to leave a saturated start, or a start at its set point.
 TWIN_CALLS = 100
+RANDOM = "random"
+ZERO = "zero"
+ALLOWED_BASELINES = f"{RANDOM}, {ZERO}, a constant action such as 50 or 0.5,-1, or a controller as module:function"
+# They end cycles, and bound the work for an object that holds a whole model.
+DEEPEST_GAIN = 6
+MOST_PARTS = 10_000
 
 
 class BatchController(ABC):
@@ -136,6 +139,7 @@ class UserController:
         self._setting = setting
         self._name = name
         self._code = code
+        self._is_used = False
         # The name of a callable from Python may be that of a library's class, such as functools:partial.
         self.package = "" if provided(name) else name.partition(":")[0].partition(".")[0]
         self._load()
@@ -160,7 +164,6 @@ class UserController:
             raise ConfigError.because(self._setting, f"{self._name} returned {text:.80}; expected {error}") from None
 
     def _load(self) -> None:
-        self._is_used = False
         self.isolation = Isolation(self.package)
         with self._running("cannot be copied; give its class"):
             self.instance: ControllerCode = self.isolation.load(self._code)
@@ -289,11 +292,6 @@ class Controllers(BatchController):
         return controller.act(decode_observation(self._observations, row), self._actions)
 
 
-RANDOM = "random"
-ZERO = "zero"
-ALLOWED_BASELINES = f"{RANDOM}, {ZERO}, a constant action such as 50 or 0.5,-1, or a controller as module:function"
-
-
 def parse_constant(name: str) -> list[float] | None:
     """Read the numbers of a constant action, or None for `random` and a controller. Other names raise ConfigError."""
     if name == RANDOM or ":" in name:
@@ -365,11 +363,6 @@ class _ConstantAction(BatchController):
 
     def act(self, observations: Array, where: Bools) -> Array:
         return np.repeat(self._action[None], len(observations), 0)
-
-
-# They end cycles, and bound the work for an object that holds a whole model.
-DEEPEST_GAIN = 6
-MOST_PARTS = 10_000
 
 
 def digest_controller(name: str) -> dict[str, str]:

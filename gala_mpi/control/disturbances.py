@@ -1,10 +1,8 @@
-"""Sensor noise, late actions and other gains: what `eval --stress` tests, and `train --disturb` draws.
+"""Sensor noise, late actions and other gains, which `eval --stress` tests and `train --disturb` draws.
 
---disturb: each episode of training draws sensor noise, a delay and a gain (domain randomisation).
-
-To the learner, the disturbances are a part of the environment. Its transitions, its history and a base controller have
-the noisy observations and the actions that were asked for, as a deployed controller would. The draws reach up to the
-milder strength of each family of the stress test, so the stronger ones stay unseen.
+To the learner, the disturbances are a part of the environment (domain randomisation). Its transitions, its history and
+a base controller have the noisy observations and the actions that were asked for, as a deployed controller would. The
+draws reach up to the milder strength of each family of the stress test, so the stronger ones stay unseen.
 """
 
 from __future__ import annotations
@@ -25,6 +23,8 @@ from gala_mpi.settings import TrainConfig
 
 # Keeps the draws of disturbances apart from those of simulators and of random baselines, which have the same seeds.
 STREAM = 1
+# The noise is scaled by this number of recent episodes. Those of a poor early policy vary far more than later ones.
+RECENT_EPISODES = 10
 
 
 @dataclass(frozen=True)
@@ -170,8 +170,6 @@ class Actuators:
         return amplified.astype(box.dtype)
 
 
-# The noise is scaled by this number of recent episodes. Those of a poor early policy vary far more than later ones.
-RECENT_EPISODES = 10
 DRAWN = {
     NOISY: f"sensor noise of up to {100 * NOISY.noise:g} %",
     LATE: f"a delay of 0 or {LATE.delay} period",

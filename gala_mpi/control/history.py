@@ -162,12 +162,14 @@ class History:
         """Return the states of `count` episodes that begin."""
         return np.zeros((count, self.state_size), np.float32)
 
-    def shown(self, states: Rows, observations: Rows) -> Rows:
+    def observe(self, states: Rows, observations: Rows) -> Rows:
         """Make the policy's inputs from the episodes' states and the environment's rows (n, ...). Masks stay last."""
         with np.errstate(over="ignore"):
             rows = flat(observations, math.prod(observations.shape[1:]), self.dtype)
         size = self.layout.observation_size
         return side_by_side([self.layout.windows(states, rows[:, :size]), rows[:, size:]])
+
+    shown = observe
 
     def after(self, inputs: Rows, applied: Rows) -> Rows:
         """Return the states once the policy has answered these `inputs` with the actions (n, ...) in `applied`."""

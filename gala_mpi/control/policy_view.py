@@ -1,8 +1,6 @@
 """Runs the stages and the disturbances between a plant and a network.
 
 Training wraps the simulators in a `PolicyView`, and evaluations wrap the controller in a `DeployedController`.
-
-What the start of a run says of its rate limit.
 """
 
 from __future__ import annotations
@@ -96,7 +94,7 @@ class DeployedController(BatchController):
         count: The number of rows.
         is_network: Whether `source` has the network's spaces, and passes all stages. A baseline has the environment's,
             and gets the same actuators: limit and rounding.
-        disturbance: What comes between the controller and the plant. The controller sees the noise, but is told
+        disturbance: What comes between the controller and the plant. The controller sees the noise, but learns
             nothing of what becomes of its actions.
         deviations: The standard deviation of each sensor, which scales a disturbance's noise.
     """

@@ -86,7 +86,7 @@ class HistoryStage(Stage):
 
     def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
         """Return the windows."""
-        return self._history.shown(states, observations)
+        return self._history.observe(states, observations)
 
     def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
         """Remember the windows and the policy's actions."""

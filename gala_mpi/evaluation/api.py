@@ -1,10 +1,6 @@
-"""`evaluate`: the returns of a run's policy, and of baselines, over whole episodes. It needs no MPI.
+"""`load_policy` and `evaluate`, which use a run's policy from Python. They need no MPI.
 
-A call from Python: its arguments as a command's options, and the caller's process left as it was.
-
-What a caller gives a policy, one observation or a batch, as the rows that it takes.
-
-`load_policy`: a run's policy for a script, from the environment's observations to its actions.
+Their arguments become a command's options, and the caller's process is left as it was.
 """
 
 from __future__ import annotations
@@ -47,6 +43,7 @@ from gala_mpi.warning_log import WarningLog
 
 Code = str | Callable[..., Any]
 Codes = Code | Sequence[Code]
+log = logging.getLogger(__name__)
 
 
 class _Borrowed(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -426,10 +423,6 @@ def load_policy(
             stages.correction.find_controller()
             check_unedited(options.run, str(config.environment.base_controller))
         return TrainedPolicy(made, stages, source, masked=bool(config.environment.action_masks), seed=seed)
-
-
-__all__ = ["Evaluation", "evaluate"]
-log = logging.getLogger(__name__)
 
 
 class _DecauseLimit(int):

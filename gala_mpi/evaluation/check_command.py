@@ -1,8 +1,7 @@
-"""gala-mpi check --env X: take a few steps before an allocation is spent. It runs on rank 0, and writes no run.
+"""gala-mpi check --env X: take a few steps before an allocation is spent, and report what they show.
 
-What the trials say against an environment, and what they could not judge.
-
-The text that `gala-mpi check` prints.
+The report has the measurements of the trials, the warnings that follow from them, and what they could not judge. The
+command runs on rank 0, writes no run, and imports no torch.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from gala_mpi.envs.spaces import Array, Observations, Space
 from gala_mpi.envs.workers.reaper import private_folder
 from gala_mpi.errors import EXIT_OK, ConfigError
 from gala_mpi.evaluation.check_trials import Meter, TrialEpisode, Trials
-from gala_mpi.evaluation.evaluator import Deadlines
+from gala_mpi.evaluation.evaluator import SimulatorDeadlines
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.settings import EnvironmentConfig, Repeated
@@ -48,6 +47,10 @@ MOST_SENSORS = 16
 USUAL_HORIZON = 100
 MOST_NAMES = 8
 MORE_TIME = "raise --time-limit-s"
+# With more numbers that have no names, a row stands for a whole part of the observation, or for all actions.
+MOST_ROWS = 32
+HELP = "Take a few steps of a simulator, and show its costs, ranges and faults: gala-mpi check --env Pendulum-v1"
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -217,10 +220,6 @@ def _failures(terminated: Sequence[TrialEpisode], usual: float) -> list[TrialEpi
     return others
 
 
-# With more numbers that have no names, a row stands for a whole part of the observation, or for all actions.
-MOST_ROWS = 32
-
-
 def measurements(trials: Trials, start_s: float) -> list[str]:
     """Write the lines on costs, episodes and ranges. `start_s` is the time that making the simulator took."""
     meter = trials.meter
@@ -300,10 +299,6 @@ def _ends(low: float, high: float) -> tuple[str, str]:
     return texts[0], texts[1]
 
 
-HELP = "Take a few steps of a simulator, and show its costs, ranges and faults: gala-mpi check --env Pendulum-v1"
-log = logging.getLogger(__name__)
-
-
 @dataclass(frozen=True)
 class CheckOptions:
     """The environment, as `train` names it, and how long it is tried."""
@@ -357,7 +352,7 @@ def check(options: CheckOptions, watchdog: Watchdog, clock: Callable[[], float] 
     """
     with WarningLog() as warning_log:
         trained = _read_environment(options)
-        deadlines = Deadlines(watchdog, trained.simulator_timeout_s)
+        deadlines = SimulatorDeadlines(watchdog, trained.simulator_timeout_s)
         kind = find_kind(trained)
         conditions = kind.conditions()
         # A mistake in the last one should not wait until the others have been tried.
@@ -403,7 +398,7 @@ def _laid_out(config: EnvironmentConfig, simulators: int) -> EnvironmentConfig:
 
 
 def _try_condition(
-    trained: EnvironmentConfig, options: CheckOptions, deadlines: Deadlines, clock: Callable[[], float]
+    trained: EnvironmentConfig, options: CheckOptions, deadlines: SimulatorDeadlines, clock: Callable[[], float]
 ) -> tuple[list[str], list[str]]:
     """Run the trials in one condition, and return the report's lines of measurements, and those of findings."""
     config = _laid_out(trained, 1)

@@ -4,8 +4,6 @@ references    episodes of random actions, which are recorded
 replay        the same seeds and actions again: do they repeat?
 effects       the same again, but for one action dimension: does anything change?
 exploration   further episodes, also with actions held at their bounds, for the ranges and for failures
-
-Measures what the calls of one simulator cost and give, in episodes that the evaluation's loop runs.
 """
 
 from __future__ import annotations
@@ -33,6 +31,18 @@ from gala_mpi.user_code import SimulatorError
 
 # From the number of the step and the observations (agents, ...) to actions (agents, ...) in the environment's units.
 Chooser = Callable[[int, Array], Array]
+REFERENCE_STEPS = 500
+REFERENCE_BYTES = 2**28
+EXPLORATION_STEPS = 4000
+LONGEST_EPISODE = 1000
+# The shares of the time at which the references, the replay and the effects must be over.
+REFERENCES_END = 0.15
+REPLAY_END = 0.35
+EFFECTS_END = 0.8
+# Sums in another order, as of a parallel solver, do not make another episode. A share of each signal's range.
+ROUNDING = 1e-5
+# An effect must exceed by this factor what the replay has changed.
+ABOVE_NOISE = 10
 
 
 @dataclass(frozen=True)
@@ -213,20 +223,6 @@ class Meter:
         if finals is None or any(row is None or not np.isfinite(row).all() for row in finals):
             return None
         return np.stack(list(finals)).reshape(len(finals), -1)[:, : len(self.observed.low)]
-
-
-REFERENCE_STEPS = 500
-REFERENCE_BYTES = 2**28
-EXPLORATION_STEPS = 4000
-LONGEST_EPISODE = 1000
-# The shares of the time at which the references, the replay and the effects must be over.
-REFERENCES_END = 0.15
-REPLAY_END = 0.35
-EFFECTS_END = 0.8
-# Sums in another order, as of a parallel solver, do not make another episode. A share of each signal's range.
-ROUNDING = 1e-5
-# An effect must exceed by this factor what the replay has changed.
-ABOVE_NOISE = 10
 
 
 @dataclass(frozen=True)

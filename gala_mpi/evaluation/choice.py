@@ -7,11 +7,8 @@ evidence that the run has decides:
 2. The run has ended in order, and has stored whether its returns fell: after a fall the best checkpoint wins.
 3. Otherwise the best checkpoint wins if its rank's episodes were clearly better then than they are now.
 
-This module reads only the headers of checkpoints, and imports no torch.
-
-Finds the newest and the best checkpoints of a run, which ranks may write and remove meanwhile.
-
-One that is gone, or damaged, is no error as long as its rank has another.
+The choice reads only the headers of checkpoints, and imports no torch. Ranks may write and remove checkpoints
+meanwhile, so one that is gone, or damaged, is no error as long as its rank has another.
 """
 
 from __future__ import annotations
@@ -48,6 +45,8 @@ from gala_mpi.runs.trend import LEAST_EPISODES, Sample, Trend, trend
 LARGEST_BYTES = 2**36
 # While a rank writes, all checkpoints that were listed may be gone.
 LISTINGS = 3
+MEAN = "mean"
+BEST_ONE = "best"
 log = logging.getLogger(__name__)
 
 
@@ -130,10 +129,6 @@ def _newest_paths(run: Path, rank: int) -> Iterator[Path]:
             raise ConfigError("RUN", str(run), f"a run whose checkpoints can be read ({error})") from error
         yield from paths
         listed.update(paths)
-
-
-MEAN = "mean"
-BEST_ONE = "best"
 
 
 @dataclass(frozen=True)

@@ -3,8 +3,6 @@
 Episodes come in blocks of BLOCK_SIZE. A block has a seed, from which each of its episodes has its own. They run side by
 side, in several rounds if there are fewer simulators. A round ends with its last episode, so short episodes
 count no more than long ones. Ranks share rounds, and any number of ranks and simulators runs the same episodes.
-
-What an episode records beside its return: the use of its actuators, and its trajectory.
 """
 
 from __future__ import annotations
@@ -31,6 +29,9 @@ from gala_mpi.signals import Signals
 NEAR_BOUND = 0.01
 # A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
 MOST_OBSERVATIONS = 1000
+# Agent steps of an episode without a known limit: half an hour of an Atari game.
+LONGEST_EPISODE = 27_000
+AroundCall = Callable[[int], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True)
@@ -161,11 +162,6 @@ class Trajectory:
         rows = np.concatenate([observed[:, self.columns], actions, rewards], 1, dtype=np.float64)
         rows[~acting[: self.agents]] = np.nan
         self.steps.append(rows)
-
-
-# Agent steps of an episode without a known limit: half an hour of an Atari game.
-LONGEST_EPISODE = 27_000
-AroundCall = Callable[[int], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True)

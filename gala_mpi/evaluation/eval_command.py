@@ -21,7 +21,7 @@ from gala_mpi.envs.simulators import Camera
 from gala_mpi.errors import EXIT_OK, EXIT_UNWRITTEN, ConfigError, UsageError, at_home, check_writable
 from gala_mpi.evaluation.cases import Assignment, SensorSpreads, Tables, pooled_deviations
 from gala_mpi.evaluation.eval_report import as_csv, as_json, as_text, draw_plot, tests_as_text, trace_as_csv
-from gala_mpi.evaluation.evaluator import Case, CaseResult, Deadlines, Observer
+from gala_mpi.evaluation.evaluator import Case, CaseResult, Observer, SimulatorDeadlines
 from gala_mpi.evaluation.job import Job, ProtocolOptions, prepare
 from gala_mpi.evaluation.results import Evaluation, conclude, store_stress_test, store_warnings
 from gala_mpi.evaluation.video import EpisodeViewer, find_display
@@ -97,7 +97,7 @@ def _prepare(options: EvalOptions) -> tuple[EvalOptions, Job]:
     return options, prepare(options)
 
 
-class _Progress(Deadlines):
+class _Progress(SimulatorDeadlines):
     """Sets the simulators' deadlines. On rank 0 it also prints now and then how far the episodes are."""
 
     def __init__(self, comm: Intracomm, timeout_s: float) -> None:

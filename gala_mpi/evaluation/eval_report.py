@@ -1,7 +1,4 @@
-"""The first episode of each policy and baseline against time: as CSV, and as a plot.
-
-What comes of the episodes: a table, JSON, and a row for each episode.
-"""
+"""The outputs of `eval`: its tables, JSON, a row for each episode, and the first episode as a trace and a plot."""
 
 from __future__ import annotations
 
@@ -38,6 +35,17 @@ if TYPE_CHECKING:
 
 COLUMNS = ("policy", "game", "return", "length", "cut")
 MOST_ACTUATORS = 8
+# With more observations, or more actions, each controller gets a map of them, and not a line for each.
+MOST_PANELS = 6
+# Signals with names have units of their own, which one colour scale serves badly.
+MOST_NAMED_PANELS = 16
+# The characters that fit beside a panel, and the names that fit beside a map.
+LABEL_WIDTH = 20
+MAP_LABELS = 6
+MOST_CONTROLLERS = 6
+COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#555555")
+DASHES = ("-", "--", "-.", ":")
+log = logging.getLogger(__name__)
 
 
 def _protocol(job: Job) -> dict[str, Any]:
@@ -286,19 +294,6 @@ def _with_interval(one: Estimate) -> str:
 def _number(value: float) -> str:
     """Write at least three digits, as `units.rounded` does, but with trailing zeros: these stand in columns."""
     return f"{value:,.1f}" if abs(value) >= 10 else f"{value:#.3g}"
-
-
-# With more observations, or more actions, each controller gets a map of them, and not a line for each.
-MOST_PANELS = 6
-# Signals with names have units of their own, which one colour scale serves badly.
-MOST_NAMED_PANELS = 16
-# The characters that fit beside a panel, and the names that fit beside a map.
-LABEL_WIDTH = 20
-MAP_LABELS = 6
-MOST_CONTROLLERS = 6
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#555555")
-DASHES = ("-", "--", "-.", ":")
-log = logging.getLogger(__name__)
 
 
 def _trajectory(one: Evaluation) -> Trajectory:

@@ -2,13 +2,9 @@
 
 `eval`, `evaluate` and --eval-every all use it. An operating condition or a disturbance is a case like the plain one.
 
-New simulators for each policy or baseline that is compared, so that none inherits what another has left.
-
 A `reset` often restores less than the whole state: a solver's time runs on, or a generator with a seed of its own.
-So each controller gets new instances with the same indices and seeds, and runs the same rounds on them in order.
-The old ones close first: a process never holds more instances than it was told to.
-
-A policy or a baseline behind the stages of its controller, as evaluations run it.
+So each controller gets new simulators with the same indices and seeds, and runs the same rounds on them in order.
+The old ones close first, so a process never holds more instances than the settings allow.
 """
 
 from __future__ import annotations
@@ -19,6 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -31,7 +28,7 @@ from gala_mpi.envs.instance import SimulatorPlacement, save_globals, seed_at_sta
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.layout import adopt, check_same_spaces, read_layout, spaces_of
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators, refused
-from gala_mpi.envs.simulators import Simulators, Step
+from gala_mpi.envs.simulators import RankSimulators, Simulators, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import UsageError
@@ -44,13 +41,29 @@ from gala_mpi.user_code import one_line
 if TYPE_CHECKING:
     from gala_mpi.learning.policies.networks import Policy
 
+OPENING_STEPS = 3
+# Sums in another order, as of a parallel solver, do not make another episode.
+RELATIVE_TOLERANCE = 1e-6
+ABSOLUTE_TOLERANCE = 1e-9
+# Is called after a round's reset, with None, and after each of its steps.
+Observer = Callable[[Round, Step | None], None]
+log = logging.getLogger(__name__)
+
 
 class FreshSimulators:
-    """The simulators of an evaluation. The arguments are those of `make_simulators`, which raises ConfigError.
+    """The simulators of an evaluation, which are made anew for each controller. Raises ConfigError.
 
     Args:
-        kept: The instances cannot be made again, as the caller's own environment cannot.
-        own_process: The model may allow only one instance in a process, so each gets a worker if that can be.
+        config: Their settings.
+        threads: The cores that they may use.
+        make: Makes one simulator.
+        stream: Seeds the global generators for imports and constructors.
+        site: Where they stand in the job.
+        rendered: Whether the first must give pictures.
+        kept: Whether they cannot be made again, as the caller's own environment cannot.
+        own_process: Whether the model may allow only one instance in a process, and so gets a worker if it can.
+        find_masks: Whether to use the action masks that the first reset offers.
+        isolated: Whether each needs a process of its own. By default a trial decides.
 
     Attributes:
         current: The simulators in use now.
@@ -74,11 +87,10 @@ class FreshSimulators:
     ) -> None:
         self._config = config
         self._threads = threads
-        self._make_one = make
         self._stream = stream
-        self._site = site
-        self._rendered = rendered
-        self._find_masks = find_masks
+        self._make_simulators = partial(
+            make_simulators, make=make, stream=stream, rendered=rendered, site=site, find_masks=find_masks
+        )
         self._isolated = isolated
         self._kind = find_kind(config)
         self.kept = kept or self._kind.traits.resets_exactly or not self._kind.traits.can_be_remade
@@ -89,35 +101,27 @@ class FreshSimulators:
         # A module that seeds or draws does so only at its first import.
         self._restore_generators = save_globals()
         self.no_worker = ""
-        needs_worker = own_process and not config.workers and self._kind.describe().may_share_state
+        may_share_state = self._kind.describe().may_share_state
+        needs_worker = own_process and not config.workers and may_share_state
         self.current = self._make_in_worker() if needs_worker else self._make()
         shares_workers = 0 < config.workers < config.simulators and not self._isolated
-        if isolated is None and shares_workers and self._kind.describe().may_share_state and not self.kept:
+        if isolated is None and shares_workers and may_share_state and not self.kept:
             # The trial for shared state has stepped in these workers, which later controllers will not find.
             self._remake(config)
 
-    def _make(self) -> Simulators:
+    def _make(self) -> RankSimulators:
         seed_at_start(*self._stream)
         self._restore_generators()
-        simulators = make_simulators(
-            self._config,
-            self._threads,
-            self._make_one,
-            stream=self._stream,
-            rendered=self._rendered,
-            site=self._site,
-            isolated=self._isolated,
-            find_masks=self._find_masks,
-        )
+        simulators = self._make_simulators(self._config, self._threads, isolated=self._isolated)
         self._isolated = simulators.isolated
         return simulators
 
-    def _make_in_worker(self) -> Simulators:
+    def _make_in_worker(self) -> RankSimulators:
         config = self._config
         if self.kept:
             self.no_worker = "it cannot leave the process"
-        elif self._kind.describe().no_worker_reason:
-            self.no_worker = self._kind.describe().no_worker_reason
+        elif reason := self._kind.describe().no_worker_reason:
+            self.no_worker = reason
         else:
             self._config = replace(config, workers=1)
             try:
@@ -128,16 +132,16 @@ class FreshSimulators:
                 self._config = config
         return self._make()
 
-    def renew(self, config: EnvironmentConfig) -> Simulators:
-        """Return simulators that no controller has used, unless they are `kept`. Raises ConfigError.
+    def renew(self, config: EnvironmentConfig) -> None:
+        """Make sure that no controller has used the `current` simulators, unless they are `kept`.
 
         For a `config` of other settings they are replaced in any case. It must give the same spaces.
+        Raises ConfigError.
         """
         wanted = replace(config, workers=self._config.workers)
         if self.has_failed or (self._used and not self.kept) or wanted != self._config:
             self._remake(wanted)
         self._used = True
-        return self.current
 
     def _remake(self, config: EnvironmentConfig) -> None:
         has_other_settings = config != self._config
@@ -198,15 +202,6 @@ def make_controller(
     return DeployedController(
         source, stages, simulators.count, is_network=is_network, disturbance=disturbance, deviations=deviations
     )
-
-
-OPENING_STEPS = 3
-# Sums in another order, as of a parallel solver, do not make another episode.
-RELATIVE_TOLERANCE = 1e-6
-ABSOLUTE_TOLERANCE = 1e-9
-# Is called after a round's reset, with None, and after each of its steps.
-Observer = Callable[[Round, Step | None], None]
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -271,7 +266,7 @@ class Monitor:
         return nullcontext()
 
 
-class Deadlines(Monitor):
+class SimulatorDeadlines(Monitor):
     """Ends the process if a simulator does not start, or does not answer, within `timeout_s`."""
 
     def __init__(self, watchdog: Watchdog, timeout_s: float, setting: str = "--simulator-timeout-s") -> None:

@@ -1,4 +1,4 @@
-"""Which run it is, and what may be said anew about its environment."""
+"""The options that name a run and its code, and the settings that follow from them. Only the caller may name code."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.layout import Layout, adopt, spaces_from
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.simulators import Simulators
+from gala_mpi.envs.simulators import RankSimulators, Simulators
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, named
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError, UsageError
@@ -24,7 +24,7 @@ from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.files import first_line
 from gala_mpi.learning.algorithm import algorithm_class
 from gala_mpi.learning.pixels.frames import count_pixels, normalise_frames
-from gala_mpi.learning.policies.networks import AUXILIARY, Player, Policy, parameter_generator
+from gala_mpi.learning.policies.networks import AUXILIARY, Policy, parameter_generator
 from gala_mpi.learning.policies.normalisation import NormalisedInputs, reward_columns
 from gala_mpi.learning.policies.user_module import find_flaw, is_user_module
 from gala_mpi.runs.checkpoint import ranks_with_checkpoints
@@ -46,27 +46,49 @@ log = logging.getLogger(__name__)
 
 
 class NetworkController(BatchController):
-    """A policy's network, which takes the inputs that its stages give, and answers with decoded `actions`."""
+    """Runs a policy's network, with a recurrent state and noise of its own. It begins with one episode.
 
-    def __init__(self, policy: Policy, actions: Actions, *, agents: int, greedy: bool) -> None:
+    Args:
+        policy: The network, which takes the inputs that its stages give.
+        actions: The space into which its rows are decoded.
+        agents: The rows of each episode.
+        greedy: Whether to take the likeliest actions, in place of sampled ones.
+    """
+
+    def __init__(self, policy: Policy, actions: Actions, *, agents: int = 1, greedy: bool = True) -> None:
         self._policy = policy
         self._actions = actions
-        self._agents = agents
+        self._block_rows = BLOCK_SIZE * agents
         self._greedy = greedy
+        self.begin(0, range(agents))
 
     def begin(self, seed: int, rows: range) -> None:
         """Start an episode in each row, with the noise of these places in a block."""
-        episodes = len(rows) // self._agents
-        first = rows.start // self._agents
-        self._player = Player(self._policy, episodes, seed, greedy=self._greedy, first=first, agents=self._agents)
+        self._rows = slice(rows.start, rows.stop)
+        self._generator = torch.Generator().manual_seed(seed)
+        noise_rows = max(self._block_rows, rows.stop)
+        self._noise = torch.zeros(noise_rows, self._policy.distribution.noise, dtype=torch.float32)
+        self._state = torch.zeros(len(rows), self._policy.state_size, dtype=torch.float32)
 
-    def act(self, observations: Array, where: Bools) -> Array:
-        """Choose the actions of all rows."""
-        return self._actions.decode(self._player.act(observations))
+    @torch.no_grad()
+    def choose(self, inputs: Array) -> Array:
+        """Return the network's rows (N, k) for its inputs (N, ...), before they are decoded."""
+        outputs, _, self._state = self._policy.step(torch.from_numpy(inputs), self._state)
+        distribution = self._policy.distribution
+        if self._greedy:
+            return distribution.mode(outputs).numpy()
+        distribution.draw(self._noise[: self._block_rows], self._generator)
+        rows = torch.empty_like(distribution.mode(outputs))
+        distribution.choose(outputs, self._noise[self._rows], rows)
+        return rows.numpy()
+
+    def act(self, observations: Array, where: Bools | None = None) -> Array:
+        """Choose the decoded actions of all rows."""
+        return self._actions.decode(self.choose(observations))
 
     def forget(self, rows: Bools) -> None:
         """Clear the recurrent state of these rows (N,)."""
-        self._player.forget(rows)
+        self._state[torch.from_numpy(rows)] = 0
 
 
 def check_unedited(run: Path, name: str) -> dict[str, str]:
@@ -133,7 +155,7 @@ def closed_simulator(options: RunOptions, config: TrainConfig) -> tuple[Simulato
     return simulators, simulators.observations.contents != own_order
 
 
-def as_trained(simulators: Simulators, config: TrainConfig, layout: Layout | None) -> list[str]:
+def as_trained(simulators: RankSimulators, config: TrainConfig, layout: Layout | None) -> list[str]:
     """Give the simulators the run's `layout`, and return warnings on what differs. Raises ConfigError."""
     warnings = [] if layout is None else adopt(simulators, config.environment, layout, "the run")
     warnings += simulators.chain.warnings

@@ -1,8 +1,6 @@
 """What an evaluation found: estimates, comparisons and caveats, and the files that keep them for the run's report.
 
-Estimates of a policy's return, each with its 95 % confidence interval.
-
-`scipy.stats` takes 0.7 s to import, so each function imports it when it is called.
+Intervals have a confidence of 95 %. `scipy.stats` takes 0.7 s to import, so only the functions that need it do so.
 """
 
 from __future__ import annotations
@@ -11,7 +9,7 @@ import contextlib
 import logging
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -46,6 +44,7 @@ RESAMPLES = 2000
 PERCENTILES = (2.5, 97.5)
 
 Returns = npt.NDArray[np.float64]
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -65,6 +64,13 @@ def interquartile_mean(returns: Returns, axis: int = -1) -> Returns:
     return means
 
 
+STATISTICS: dict[str, Callable[[Returns, int], Any]] = {
+    "mean": np.mean,
+    "median": np.median,
+    "interquartile_mean": interquartile_mean,
+}
+
+
 def estimate(returns: Sequence[float], seed: int, distinct: int | None = None) -> dict[str, Estimate]:
     """Estimate the mean, median and interquartile mean of some returns, with percentile bootstrap intervals.
 
@@ -74,7 +80,7 @@ def estimate(returns: Sequence[float], seed: int, distinct: int | None = None) -
     values = np.asarray(returns, np.float64)
     resamples = np.random.default_rng(seed).choice(values, (RESAMPLES, distinct or len(values)))
     estimates = {}
-    for name, statistic in {"mean": np.mean, "median": np.median, "interquartile_mean": interquartile_mean}.items():
+    for name, statistic in STATISTICS.items():
         interval = np.percentile(statistic(resamples, -1), PERCENTILES).tolist() if len(values) > 1 else (None, None)
         estimates[name] = Estimate(float(statistic(values, -1)), *interval)
     return estimates
@@ -98,9 +104,6 @@ def difference(returns: Sequence[float], others: Sequence[float], distinct: int 
     freedom = (distinct or len(gains)) - 1
     half_width = float(stats.t.ppf(0.975, freedom) * gains.std() / np.sqrt(freedom))
     return Estimate(mean, mean - half_width, mean + half_width)
-
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,5 @@
 """A policy as C89 source, with a header and a Fortran module. The user's names enter only comments.
 
-The part of the exported Fortran module that takes arrays of several axes.
-
 The C function wants the last index to vary fastest, and in Fortran the first one does. Where that matters, the module's
 call is generic: it reorders an array that has the axes of its space, and passes a flat one on as it is.
 """
@@ -25,11 +23,12 @@ from gala_mpi.control.stages import Correction, HistoryStage, Ramp, RateLimit, R
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError
+from gala_mpi.evaluation.policy import NetworkController
 from gala_mpi.export.destination import MARK, Export, ExportedFiles
 from gala_mpi.export.program import EXAMPLES, example_rows
 from gala_mpi.learning.policies.bodies import Core, Inputs, SideBySide
 from gala_mpi.learning.policies.distributions import SquashedGaussian
-from gala_mpi.learning.policies.networks import Player, Policy
+from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 from gala_mpi.learning.policies.user_module import is_user_module
 from gala_mpi.settings import TrainConfig
@@ -45,6 +44,21 @@ TYPES = {
 }
 # Of an array in Fortran 2003.
 MOST_AXES = 7
+ONLY_DENSE = "C covers only the built-in dense and recurrent networks; export this one to ONNX (--out policy.onnx)"
+ELEMENTWISE = {nn.Tanh: "squashed({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
+# templates/stages.c.in repeats these.
+STAGES_IN_C = (HistoryStage, Correction, RateLimit, Rounding, Ramp)
+# What would end or nest a comment of C, also under Fortran's preprocessor, or begin a trigraph.
+SPECIAL_PAIR = re.compile(r"(?<=\*)(?=/)|(?<=/)(?=\*)|(?<=\?)(?=\?)")
+# Of the self-test, in units of the network's outputs.
+TOLERANCE = 1e-3
+C_TYPES = {
+    "observation": "const double",
+    "action": "double",
+    "state": "float",
+    "mask": "const int",
+    "base_action": "const double",
+}
 
 
 def order_matters(shape: tuple[int, ...]) -> bool:
@@ -53,7 +67,7 @@ def order_matters(shape: tuple[int, ...]) -> bool:
 
 
 def order_notes(prefix: str, observations: Observations, actions: Actions) -> list[str]:
-    """Tell the user the order of arrays, unless it does not matter for these spaces."""
+    """Describe the order of arrays, unless it does not matter for these spaces."""
     whole = observations.shape, actions.space.shape or ()
     parts = [box.shape for box in observations.boxes.values()]
     if not any(map(order_matters, (*whole, *parts))):
@@ -104,23 +118,6 @@ def _function(function: str, prefix: str, shapes: Shapes, shaped: tuple[str, ...
     # Without `recursive`, compilers make large local arrays static, and the call would not be reentrant.
     head = f"recursive integer(c_int) function {function}( &\n      {', '.join(shapes)}) result(failed)"
     return f"\n  {head}\n{body}\n  end function\n"
-
-
-ONLY_DENSE = "C covers only the built-in dense and recurrent networks; export this one to ONNX (--out policy.onnx)"
-ELEMENTWISE = {nn.Tanh: "squashed({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
-# templates/stages.c.in repeats these.
-STAGES_IN_C = (HistoryStage, Correction, RateLimit, Rounding, Ramp)
-# What would end or nest a comment of C, also under Fortran's preprocessor, or begin a trigraph.
-SPECIAL_PAIR = re.compile(r"(?<=\*)(?=/)|(?<=/)(?=\*)|(?<=\?)(?=\?)")
-# Of the self-test, in units of the network's outputs.
-TOLERANCE = 1e-3
-C_TYPES = {
-    "observation": "const double",
-    "action": "double",
-    "state": "float",
-    "mask": "const int",
-    "base_action": "const double",
-}
 
 
 def make_c_files(export: Export) -> ExportedFiles:
@@ -220,8 +217,8 @@ def _network_macros(config: TrainConfig, policy: Policy, layers: _Layers, action
         "LSTM": config.policy.core == "lstm",
         "CHOICES": sum(actions.choices),
         "MASKED": bool(environment.action_masks),
-        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
         "OF_SOLVER": find_kind(environment).traits.is_bare_solver,
+        "MAX_EPISODE_STEPS": environment.max_episode_steps or 0,
     }
 
 
@@ -284,15 +281,15 @@ def _observation_arrays(policy: Policy, stages: Stages) -> dict[str, Array]:
 
 def _greedy_rows(policy: Policy, stages: Stages, observations: Array) -> Array:
     """Return the network's rows (T, k) in an episode of these extended observations (T, ...), before decoding."""
-    player = Player(policy, 1, 0, greedy=True)
+    network = NetworkController(policy, stages.actions)
     history = stages.history
     if history is None:
-        return np.concatenate([player.act(one[None]) for one in observations]).astype(float)
+        return np.concatenate([network.choose(one[None]) for one in observations]).astype(float)
     rows = []
     state = history.start(1)
     for observation in observations:
-        window = history.shown(state, observation[None])
-        rows.append(player.act(window))
+        window = history.observe(state, observation[None])
+        rows.append(network.choose(window))
         state = history.after(window, stages.actions.decode(rows[-1]))
     return np.concatenate(rows).astype(float)
 

@@ -130,7 +130,7 @@ def identifier(text: str) -> str:
 
 
 def port_notes(controller: Controller) -> list[str]:
-    """Tell the user of the file what its ports are, and how they behave."""
+    """Describe the ports and their behaviour, for the user of the file."""
     between = "ramps" if any(port.ramps for port in controller.outputs) else "holds"
     notes = [
         f"takes {_listed(controller.measurements)}",

@@ -28,7 +28,7 @@ import gala_mpi
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
-from gala_mpi.learning.policies.networks import Player
+from gala_mpi.evaluation.policy import NetworkController
 from gala_mpi.runs.run_folder import saved_config
 
 pytestmark = [pytest.mark.extended, pytest.mark.job]
@@ -82,12 +82,12 @@ def check_ramp(at_a_quarter, actions):
 
 def in_training(folder, _):
     config = replace(saved_config(folder).environment, simulators=1, workers=0, disturb=False)
-    player = Player(load(folder)._policy, 1, 0, greedy=True)
     with closing(policy_view(config, make_simulators(config, 1))) as view:
+        network = NetworkController(load(folder)._policy, view.actions)
         inputs = view.reset(0)
         for _ in range(2 * STEPS):
-            step = view.step(player.act(inputs))
-            player.forget(step.over)
+            step = view.step(network.choose(inputs))
+            network.forget(step.over)
             inputs = step.observations
     return rigs.EPISODES[-1]
 

@@ -11,7 +11,7 @@ from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.evaluation.parameters import find
 from gala_mpi.evaluation.policy import make_again
-from gala_mpi.learning.policies.networks import Player
+from gala_mpi.evaluation.policy import NetworkController
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.transitions import examine, transition_files
 
@@ -31,10 +31,10 @@ def as_in_training(run, count):
     with closing(make_simulators(environment, 1)) as raw:
         simulators = policy_view(environment, raw)
         policy = make_again(config, raw.observations, raw.actions, *find(run, ["auto"], config))
-        player, shown, rewards = Player(policy, 1, 0, greedy=True), simulators.reset(7), []
+        network, shown, rewards = NetworkController(policy, simulators.actions), simulators.reset(7), []
         for _ in range(count):
-            step = simulators.step(player.act(shown))
-            player.forget(step.over)
+            step = simulators.step(network.choose(shown))
+            network.forget(step.over)
             shown = step.observations
             rewards.append(step.rewards[0])
     return rewards
