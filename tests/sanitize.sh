@@ -40,5 +40,6 @@ PY
 # Each width of vectors that this processor has.
 for GALA_MPI_INSTRUCTION_SET in sse2 avx2 ""; do
     export GALA_MPI_INSTRUCTION_SET
-    PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$python" -S -W error -m pytest -q -p no:cacheprovider --rootdir "$scratch" test_native*.py
+    PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 "$python" -S -W error -m pytest -q -p no:cacheprovider -o markers=extended \
+        --rootdir "$scratch" test_native*.py
 done

@@ -1,11 +1,7 @@
 """mpirun -n 2 gala-mpi bench: the cost of one exchange on this transport, beside memcpy, MPI's and gloo's all-reduce.
 
 Exit codes: 0 measured, whether or not the bounds hold; 1 an error, or no end within --deadline-s; 2 an option that
-cannot be used. `exchange_cost` says what is timed, and how it is made comparable.
-
-The command `gala-mpi bench`: what an exchange costs on this transport.
-
-Imports `doctor`, `gossip`, `mpi` and the ground; imported by `cli` alone. Entry point: `command.run`.
+cannot be used. `bench_costs` says what is timed, and how it is made comparable.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Times an exchange, its parts, and what is compared with them, in turn on the same buffers.
+"""The timing of an exchange, its parts, and what is compared with them, in turn on the same buffers.
 
     memcpy      of a message, into shared memory of the kind that a window is made of
     average     the yardstick of `mix`: two reads and one write for each parameter, no checks
@@ -24,8 +24,6 @@ the mode `one` that leaves one difference: lines of the target's slot may be in 
 On a busy machine everything takes longer, but not alike: MPICH yields the core once in every flush and atomic, so
 twice in a post, and Open MPI never does. Where others wait for the core, a yield costs a turn of theirs, which
 memcpy does not pay. So the share of calls that lost their core is shown too: figures with many are of the load.
-
-torch.distributed's gloo backend, started among the ranks of an MPI job, to be compared with MPI.
 """
 
 from __future__ import annotations

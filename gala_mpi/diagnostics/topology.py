@@ -1,14 +1,7 @@
-"""An image of a topology: ranks on a circle, or gathered by node, with an arrow for every edge.
+"""What a topology looks like, costs and mixes like, before a run: gala-mpi topology ring --size 8
 
-Needs matplotlib and networkx, which training does not.
-
-The command `gala-mpi topology`: measures and drawings of graphs. No MPI.
-
-Imports `gossip.topology`, `gossip.mixing` and the ground; imported by `cli` alone. Entry point: `command.report`.
-
-What a topology looks like, costs and mixes like, before a run: gala-mpi topology ring --size 8
-
-Prints the measures and a drawing in text, or JSON, and writes an image where asked to. It needs no MPI.
+It prints the measures and a drawing in text, or JSON, and writes an image where asked to. It needs no MPI.
+Only the image needs matplotlib and networkx.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class GraphMeasures:
     """Per update; None where the matrix is too large, see `spectral_gap`."""
     gamma: float
     effective_neighbours: float
-    """Ranks from whose samples a rank gains, see `gossip.mixing`."""
+    """Ranks from whose samples a rank gains, see `gossip.effective_neighbours`."""
     diameter: int
 
 

@@ -67,7 +67,7 @@ SEALED_BYTES = HEADER_BYTES - 2 * WORD_BYTES
 
 
 class DevicePayload(NamedTuple):
-    """A payload that lies on a device (`device_put`): its address for the thread that asks, and its digest."""
+    """A payload that lies on a device (`DevicePuts`): its address for the thread that asks, and its digest."""
 
     address: Callable[[], int]
     digest: int

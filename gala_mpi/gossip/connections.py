@@ -1,14 +1,11 @@
-"""What connects a rank to the others: progress thread, mailboxes, membership table and the way round lost ranks.
+"""The set-up of gossip: checking its arguments, sharing the first parameters, and connecting a rank to the others.
 
-`Gossip` says when to send and to mix; this says by what. All of it is made in one order on all ranks, and freed in the
-same.
-
-What an exchange is given: a model, a topology and options, checked on each rank, and the same on all.
+`Gossip` says when to send and to mix; `Connections` says by what. Its parts are made in one order on all ranks,
+and freed in the same.
 """
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import math
 import operator
@@ -25,7 +22,7 @@ from gala_mpi.gossip.delivery import Mailboxes, ProgressThread
 from gala_mpi.gossip.membership import MembershipTable
 from gala_mpi.gossip.state import NONE, Flat, FlatArray, Moments, check_moments
 from gala_mpi.gossip.survivors import Survivors
-from gala_mpi.gossip.topology import TOPOLOGIES, Topology, known_here, make_topology, topology_warning
+from gala_mpi.gossip.topology import TOPOLOGIES, Topology, known_here, make_topology, short_hash, topology_warning
 from gala_mpi.gossip.traffic import WIRES, InNeighbours, Traffic
 from gala_mpi.mpi.room import NoRoomError
 from gala_mpi.self_check import check_kernels
@@ -135,7 +132,7 @@ def layout_facts(flat: Flat) -> dict[str, object]:
     """Return what ranks must share of what is averaged."""
     return {
         "the number of trained parameters": flat.size,
-        "the layout of the model's parameters (digest)": _digest(flat.layout),
+        "the layout of the model's parameters (digest)": short_hash(repr(flat.layout)),
     }
 
 
@@ -159,10 +156,6 @@ def exchange_device(flat: Flat) -> Device | None:
     from gala_mpi.gossip.cuda.driver import gpu_at
 
     return gpu_at(data.device)
-
-
-def _digest(value: object) -> str:
-    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
 
 
 THROUGH_HOST = "messages to other nodes go through host memory: %s"

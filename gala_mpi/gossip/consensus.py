@@ -1,9 +1,7 @@
-"""What all ranks hold together: their mean, and how far they are from it. Every function is collective.
+"""The mean of all ranks, and their distance from it, by collective operations that have a deadline.
 
-A rank whose parameters are not finite is left out, as its messages are in gossip. `weight` is what a rank counts for.
-All raise as `BoundedCollectives.sum` does, and DivergedError, on all ranks, if those of none are finite.
-
-Collective operations that are waited for with a deadline.
+A rank whose parameters are not finite is left out, as its messages are in gossip. The functions raise as
+`BoundedCollectives.sum` does, and DivergedError on all ranks if no rank has finite parameters.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi import _native
-from gala_mpi.gossip.state import Moments, merge
+from gala_mpi.gossip.state import NONE, Flat, Moments, merge
 from gala_mpi.mpi.collective import DisagreementError
 from gala_mpi.mpi.library import STUCK_THREAD
 from gala_mpi.mpi.waiting import wait_until
@@ -118,17 +116,46 @@ class DivergedError(RuntimeError):
     """This rank's parameters are not finite, and it may not or cannot adopt another rank's."""
 
 
-def mean_of_all(
-    values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
-) -> npt.NDArray[np.float32]:
-    """Return the mean of the ranks' vectors, summed in float32. It is the same on all ranks. Collective.
+def average_all(
+    flat: Flat,
+    ranks: BoundedCollectives,
+    timeout_s: float,
+    *,
+    buffers: bool,
+    model: object,
+    weight: float = 1.0,
+    moments: Moments = NONE,
+) -> bool:
+    """Give all ranks the mean of their parameters, and return whether this rank's were not finite. Collective.
+
+    If an error is raised, nothing was changed.
 
     Args:
-        values: This rank's vector (n,).
+        flat: This rank's parameters.
         ranks: The ranks that take part.
         timeout_s: How long to wait for them.
-        weight: What this rank counts for.
+        buffers: Whether to average the floating-point buffers of `model` too.
+        model: The module that the parameters belong to, if any.
+        weight: What this rank's parameters and buffers count for.
+        moments: This rank's statistics (3, n), which are merged by equal weights.
     """
+    state = flat.host()
+    finite = _native.all_finite(state)
+    buffer_means = _mean_buffers(model, state, ranks, timeout_s, weight) if buffers else []
+    mean = _mean_vector(state, ranks, timeout_s, weight)
+    if moments.size:
+        moments[:] = merge(moments[None], np.array([float(finite)]), lambda sums: ranks.sum(sums, timeout_s, "mean"))
+    state[:] = mean
+    flat.store_host(alike=True)
+    for buffer, values in buffer_means:
+        buffer.detach().copy_(buffer.new_tensor(values.reshape(buffer.shape)))
+    return not finite
+
+
+def _mean_vector(
+    values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
+) -> npt.NDArray[np.float32]:
+    """Return the mean of the ranks' vectors, summed in float32. It is the same on all ranks. Collective."""
     counts = weight if _native.all_finite(values) else 0.0
     # A copy, as the library may read it for longer than this rank waits. The last element is what this rank counts for.
     mine = np.zeros(len(values) + 1, np.float32)
@@ -143,23 +170,6 @@ def mean_of_all(
     return mean
 
 
-def merged_of_all(
-    moments: Moments, values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float
-) -> Moments:
-    """Return the ranks' statistics, merged by equal weights. Collective.
-
-    Args:
-        moments: This rank's statistics (3, n).
-        values: The parameters that they go with.
-        ranks: The ranks that take part.
-        timeout_s: How long to wait for them.
-    """
-    if not moments.size:
-        return moments
-    counts = np.array([float(_native.all_finite(values))])
-    return merge(moments[None], counts, lambda sums: ranks.sum(sums, timeout_s, "mean"))
-
-
 def distance_to_mean(
     values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
 ) -> float:
@@ -172,28 +182,19 @@ def distance_to_mean(
         weight: What this rank counts for.
     """
     counts = weight if _native.all_finite(values) else 0.0
-    mean = mean_of_all(values, ranks, timeout_s, weight)
+    mean = _mean_vector(values, ranks, timeout_s, weight)
     apart = values.astype(float) - mean if counts else np.zeros(0)
     total = ranks.sum(np.array([counts * float(apart @ apart), counts]), timeout_s, "distance")
     return math.sqrt(total[0] / total[1])
 
 
-def mean_buffers(
+def _mean_buffers(
     module: object, values: npt.NDArray[np.float32], ranks: BoundedCollectives, timeout_s: float, weight: float = 1.0
-) -> list[tuple[object, npt.NDArray[np.float64]]]:
-    """Return the means of a module's floating-point buffers, taken in float64, for `store_buffers`. Collective.
+) -> list[tuple[Any, npt.NDArray[np.float64]]]:
+    """Return the means of a module's floating-point buffers, taken in float64, each beside its buffer. Collective.
 
-    Elements that are not finite are left out. Where none is finite, this rank's own stays.
-
-    Args:
-        module: The model, which is not changed.
-        values: This rank's parameters (n,).
-        ranks: The ranks that take part.
-        timeout_s: How long to wait for them.
-        weight: What this rank counts for.
-
-    Raises:
-        DisagreementError: On all ranks, if some rank has other buffers than rank 0.
+    Elements that are not finite are left out. Where none is finite, this rank's own stays. Raises
+    DisagreementError, on all ranks, if some rank has other buffers than rank 0.
     """
     if not hasattr(module, "named_buffers"):
         raise ValueError("buffers=True requires an nn.Module")
@@ -214,9 +215,3 @@ def mean_buffers(
     means = np.where(there > 0, sums[: len(own)] / np.where(there > 0, there, 1.0), own)
     parts = np.split(means, np.cumsum([buffer.numel() for _, buffer in named])[:-1])
     return [(buffer, part) for (_, buffer), part in zip(named, parts, strict=True)]
-
-
-def store_buffers(means: list[tuple[object, npt.NDArray[np.float64]]]) -> None:
-    """Copy the results of `mean_buffers` into the buffers."""
-    for buffer, part in means:
-        buffer.detach().copy_(buffer.new_tensor(part.reshape(buffer.shape)))  # type: ignore[attr-defined]

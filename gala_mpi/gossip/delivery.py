@@ -1,12 +1,10 @@
-"""All mailboxes over a directed graph of ranks, with the windows that hold them.
-
-The progress thread of a rank that has neighbours on other nodes.
+"""Delivery of messages: the mailboxes over a graph of ranks, and the progress thread that carries between nodes.
 
 Between nodes a one-sided operation may move only while its target is inside the MPI library. The thread is what
 is inside: for messages going out, which it carries in the background, and for those coming in, whose progress
 engine it is. It never blocks on another rank. Every operation is a Put or a read with a request that is polled, so a
 neighbour that is slow, stopped or dead delays its own mailbox alone, and costs no processor time. The protocol is that
-of `background`; `mpi.openmpi` has the exceptions on Open MPI.
+of `background`; `mpi.window` has the exceptions on Open MPI.
 
 A target may die at any time, and on MPICH over libfabric the call that then starts an operation may never return: it
 tries to connect again and again, with the library locked. An operation already under way is merely never complete. So

@@ -2,11 +2,8 @@
 
 Either every edge has a weight or none has. Weights are what the target gives to the source's message; a target's own
 parameters keep the rest. Without weights a target gives 1 / (1 + in-degree) to each message and to itself.
-`edge_file` reads the formats of files. All of this is local; of the ranks of a job one reads the file
-(`shared_topology`).
 
-The rows of an edge list file, as people, networkx, `numpy.savetxt`, pandas and spreadsheets write them.
-
+Files are read as people, networkx, `numpy.savetxt`, pandas and spreadsheets write them.
 A header names the columns, in any order, and may have a title above it. Without one they are `source target [weight]`.
 """
 

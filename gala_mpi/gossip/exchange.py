@@ -17,7 +17,7 @@ from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.state import NONE, Moments, merge
 from gala_mpi.gossip.traffic import ExchangeCounters, InNeighbour
-from gala_mpi.mpi.waiting import Deadlines
+from gala_mpi.mpi.waiting import CallLimiter
 
 
 class NoExchange:
@@ -102,7 +102,7 @@ class AllReduce(NoExchange):
         flat: FlatParameters,
         comm: MPI.Intracomm,
         timeout_s: float,
-        watchdog: Deadlines,
+        watchdog: CallLimiter,
         moments: Moments = NONE,
     ) -> None:
         super().__init__(flat, comm)

@@ -38,14 +38,7 @@ import numpy.typing as npt
 
 from gala_mpi import _native
 from gala_mpi.gossip.connections import Connections, check_arguments, share_parameters
-from gala_mpi.gossip.consensus import (
-    DivergedError,
-    distance_to_mean,
-    mean_buffers,
-    mean_of_all,
-    merged_of_all,
-    store_buffers,
-)
+from gala_mpi.gossip.consensus import DivergedError, average_all, distance_to_mean
 from gala_mpi.gossip.delivery import ProgressThread
 from gala_mpi.gossip.mailbox import About
 from gala_mpi.gossip.membership import MembershipTable
@@ -94,7 +87,7 @@ class Gossip(ClosedTogether):
     - `broadcast`: False leaves each rank its own parameters and buffers, as after a restart.
     - `moments`: running statistics that belong to the parameters: an array (3, n) of counts, means and sums of squared
       distances to the mean. It goes where the parameters go, and is merged in place by the same weights (see
-      `moments`).
+      `state`).
 
     Raises DisagreementError (a ValueError) on all ranks if one of them was given a model or an option that cannot be
     used, or another one than rank 0. Raises NoRoomError (a MemoryError) on all ranks if the shared memory of some node
@@ -325,14 +318,10 @@ class Gossip(ClosedTogether):
         of these is raised, nothing was changed.
         """
         self._check()
-        state = self.pause()
-        replaced = not _native.all_finite(state)
-        buffer_means = mean_buffers(self._model, state, self._together, timeout_s) if buffers else []
-        mean = mean_of_all(state, self._together, timeout_s)
-        self._moments[:] = merged_of_all(self._moments, state, self._together, timeout_s)
-        state[:] = mean
-        self._flat.store_host(alike=True)
-        store_buffers(buffer_means)
+        self.pause()
+        replaced = average_all(
+            self._flat, self._together, timeout_s, buffers=buffers, model=self._model, moments=self._moments
+        )
         self.pass_over()
         return replaced
 

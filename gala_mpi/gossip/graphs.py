@@ -1,22 +1,4 @@
-"""Base-(k+1) graphs: in each round a rank mixes with at most k others, and after one period all hold the exact mean.
-
-They do so for any number of ranks, in about 2 log_{k+1} N rounds; one-peer exponential graphs do it for powers of two
-only. Source: Takezawa et al. 2023, Beyond Exponential Graph, arXiv:2305.11420.
-
-Written from three parts. All edges go both ways, so each round is symmetric and doubly stochastic.
-
-    digits      a block of f_1 * f_2 * ... members, every f at most k + 1, is a grid. In the round of f_i those that
-                differ in coordinate i alone average: after all rounds the whole block has its mean.
-    any size    N in base k + 1 is a sum of a_l (k + 1)^p_l, largest first: part l has a_l blocks of (k + 1)^p_l ranks.
-                Each part averages by its digits. Then parts 1, 2, ... in turn hand over: the R ranks behind the part
-                are fewer than a block has, so each of them mixes with one rank of each block, a different one. With
-                the weight s / S, where s is the size of a block and S = a_l s + R, the mean of those behind is that
-                of all S, and so is that of each block. Then each block averages by its digits once more, while those
-                behind continue in the same way among themselves.
-    factors     N = p q, where p has no prime factor above k + 1, and q no other: p groups of q ranks average inside,
-                then the members of the same number do by their digits. Used where it has fewer rounds.
-
-Rules: graphs told for one rank and one round at a time, in time and memory of that rank's degree.
+"""The graphs behind the topologies, as rules that answer for one rank and round in time and memory of its degree.
 
 A rule has `period` rounds, which follow each other for ever. In each it says whose messages a rank mixes and with what
 weight (the rank's own parameters keep the rest, which is above 0), and to whom the rank sends. A graph that stays the
@@ -24,17 +6,6 @@ same has one round. All rules here are doubly stochastic in each round: what a r
 
 Source of the weights of undirected graphs: Xiao, Boyd and Kim 2007 (Distributed average consensus with
 least-mean-square deviation), the Metropolis-Hastings rule.
-
-A topology that knows of nodes: one-peer exponential inside each, where a message is a copy in memory, and over them.
-
-In a round each rank sends one message inside its node, as over a one-peer exponential graph of the node's ranks. Each
-node sends one message to another, as over a one-peer exponential graph of the nodes: whatever the number of ranks and
-of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and parameters enter a
-node in several places. These ranks lie far apart: if several ranks of a node die at once, they are mostly neighbours.
-
-W = (I + Q) / 2 + b (P - I), where Q moves parameters inside the nodes, and P those of the round's carriers from node to
-node. A carrier's own weight, 1/2, is shared with the message from elsewhere, and no other rank's changes. Rows and
-columns sum to 1, even if the nodes differ in size.
 """
 
 from __future__ import annotations
@@ -157,6 +128,16 @@ def hierarchical(nodes: Sequence[int]) -> Rule:
     """Return the rule for ranks r on the node of number `nodes[r]`.
 
     With one node, or one rank on each, it is one-peer exponential over all ranks.
+
+    In a round each rank sends one message inside its node, as over a one-peer exponential graph of the node's ranks.
+    Each node sends one message to another, as over a one-peer exponential graph of the nodes: whatever the number of
+    ranks and of nodes. Turn by turn another rank of the node carries it, both ends: each holds few mailboxes, and
+    parameters enter a node in several places. These ranks lie far apart: if several ranks of a node die at once, they
+    are mostly neighbours.
+
+    W = (I + Q) / 2 + b (P - I), where Q moves parameters inside the nodes, and P those of the round's carriers from
+    node to node. A carrier's own weight, 1/2, is shared with the message from elsewhere, and no other rank's changes.
+    Rows and columns sum to 1, even if the nodes differ in size.
     """
     members: dict[int, list[int]] = {}
     for rank, node in enumerate(nodes):
@@ -210,7 +191,25 @@ class _Piece:
 
 
 def base_graph(size: int, base: int) -> Rule:
-    """Return the Base-`base` graph over `size` ranks, of degree base - 1 at most."""
+    """Return the Base-`base` graph over `size` ranks, of degree base - 1 at most.
+
+    With k = base - 1, a rank mixes with at most k others in each round, and after one period all hold the exact mean.
+    That holds for any number of ranks, in about 2 log_{k+1} N rounds; one-peer exponential graphs do it for powers of
+    two only. Source: Takezawa et al. 2023, Beyond Exponential Graph, arXiv:2305.11420.
+
+    It is built from three parts. All edges go both ways, so each round is symmetric and doubly stochastic.
+
+        digits      a block of f_1 * f_2 * ... members, every f at most k + 1, is a grid. In the round of f_i those that
+                    differ in coordinate i alone average: after all rounds the whole block has its mean.
+        any size    N in base k + 1 is a sum of a_l (k + 1)^p_l, largest first: part l has a_l blocks of (k + 1)^p_l
+                    ranks. Each part averages by its digits. Then parts 1, 2, ... in turn hand over: the R ranks behind
+                    the part are fewer than a block has, so each of them mixes with one rank of each block, a different
+                    one. With the weight s / S, where s is the size of a block and S = a_l s + R, the mean of those
+                    behind is that of all S, and so is that of each block. Then each block averages by its digits once
+                    more, while those behind continue in the same way among themselves.
+        factors     N = p q, where p has no prime factor above k + 1, and q no other: p groups of q ranks average
+                    inside, then the members of the same number do by their digits. Used where it has fewer rounds.
+    """
     whole = _any_size(size, base)
     smooth, factors = _smooth(size, base)
     part = size // smooth

@@ -21,8 +21,6 @@ A payload is the parameters and, behind them, the statistics that go with them (
 are written before the message is published: what is promised of one holds for the other.
 
 Between nodes, where a progress thread carries, there is another protocol: see `background`.
-
-Mailboxes in one-sided windows, and the thread that delivers between nodes.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ CACHE_LINE_BYTES = 64
 ON_DEVICE = 8
 """In a message's `wire`: the parameters lie on the receiver's device, see `device_slots`."""
 FROM_DEVICE = 16
-"""Likewise: MPI has read the payload from the sender's device, see `device_put`."""
+"""Likewise: MPI has read the payload from the sender's device, see `DevicePuts`."""
 
 HEADER = np.dtype(
     [

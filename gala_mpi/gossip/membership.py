@@ -1,24 +1,24 @@
 """The membership table: who takes part, who has finished and who is lost, as each rank knows it, kept by none.
 
 Every rank has a row of eight words: its heartbeat, flags, and six words for the layer above. It writes its own whenever
-it polls. Whose row stands still for the timeout is lost, and back when it moves again (`detector`). Finished and
+it polls. Whose row stands still for the timeout is lost, and back when it moves again (`FailureDetector`). Finished and
 lost ranks are gone.
 
-Inside a node rows lie in memory that its ranks share (`shared_rows`). Between nodes they go in messages:
+Inside a node rows lie in memory that its ranks share (`membership_rows`). Between nodes they go in messages:
 
     word                        written by                           read by
     `rows` of a rank            that rank alone                      that rank
-    row, copies of a node       see `shared_rows`                    all ranks of the node
+    row, copies of a node       see `membership_rows`                all ranks of the node
     mailbox from another node   the leader there, see `mailbox`      a standby of this node
 
-Three ranks of a node are its standbys (`news`), and each has a mailbox from each standby of each neighbouring node,
+Three ranks of a node are its standbys (`Standbys`), and each has a mailbox from each standby of each neighbouring node,
 over an exponential graph of nodes in both directions. The leader is the lowest standby that is not suspected, that is,
 was not silent for a quarter of the timeout. It alone sends, and in each round all rows to one of its neighbours, in
 turn (where an update is longer than a round, for all rounds that have passed): there to the lowest standby that is not
 suspected, or to all if all do. Standbys take what comes whether they lead or not. So a leader's death stops its node's
-news for a quarter of the timeout, not long enough for anybody else to be lost; that two lead at once (each sees the
-other as it was) does no harm, see `shared_rows`. If all standbys are suspected, the lowest other rank leads. It has no
-mailboxes: its node's news comes and goes by `lifeline`.
+updates for a quarter of the timeout, not long enough for anybody else to be lost; that two lead at once (each sees the
+other as it was) does no harm, see `membership_rows`. If all standbys are suspected, the lowest other rank leads. It has
+no mailboxes: its node's rows come and go by the `FallbackRing`.
 
 Why three standbys: mailboxes for all ranks would cost quadratic memory. Their numbers are far apart, because faults
 tend to hit consecutive ranks.
@@ -38,10 +38,8 @@ Growth with N ranks on M nodes. A row has 64 bytes, and a node d neighbours, 2 l
                                        with warm ones (benchmarks/speed/roster.py). It calls MPI for fences alone, and
                                        on a standby for its mailboxes
 
-With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout. Calls come on
-top where standbys are gone: see `lifeline`.
-
-Which ranks take part: who is heard, who is lost, and who is whose neighbour.
+With a short timeout a round is shorter: all neighbours hear of a node four times within the timeout. Puts come on
+top where standbys are gone: see `FallbackRing`.
 """
 
 from __future__ import annotations

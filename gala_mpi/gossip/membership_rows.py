@@ -1,35 +1,12 @@
-"""The membership table's last resort: news between nodes that the mailboxes of their standbys no longer join.
-
-A node may lose all its standbys, or all its neighbours. So nodes also form a ring: each leader *calls* the leader of
-the next node that it hears of, unless a mailbox leads there. While standbys live, nobody calls. Any rank can lead, and
-any rank can be called. `news.FallbackTargets` says who is.
-
-A call is one Put of all rows behind their checksum. It has no number and no answer: rows may be merged in any order and
-any number of times (`shared_rows`), and the next round brings another call.
-
-    word               written by                                        read by
-    slot of a rank     whoever calls it: a Put                           that rank, into a copy
-    slot of a node     any rank of it that got news by a call: stores    all ranks of the node, into a copy
-
-Nothing orders these words, and several ranks may write them at once. Win_sync makes them visible. The checksum is made
-of the reader's copy, so what is torn is dropped (see `background`). It is looked at again until it is whole.
-
-On MPICH over libfabric a call to a dead rank can hang or kill the caller. So a node is cut off if its search hits a
-rank that has just died, or if all its neighbours (at distances of 1, 2, 4, ...) die at once.
-
-Growth with N ranks: a slot of 64 N bytes for each rank, and one for each node. A look at both is two loads. A
-leader makes one call a round at most, unless it searches. Then it may call all N ranks. But it has only one Put under
-way to each, and the search ends when the next node is heard of.
-
-What the ranks of a node know of all ranks, in memory that they share: no message passes inside a node.
+"""What the ranks of a node know of all ranks, in memory that they share: no message passes inside a node.
 
 Each rank has a row of eight words of 8 bytes: one cache line, the first word of which is its heartbeat. The window's
 first part holds the rows of the node's own ranks. If there are other nodes, each of some ranks of the node, its
 *standbys*, has a copy of all rows in its own part, where it leaves what it hears from other nodes.
 
-    word                          written by                read by
-    row of a rank, in part 0      that rank                 all ranks of the node
-    version and copy of a standby   that standby                 all ranks of the node
+    word                            written by      read by
+    row of a rank, in part 0        that rank       all ranks of the node
+    version and copy of a standby   that standby    all ranks of the node
 
 So each word has one writer for its whole life. Words are aligned, so a processor loads and stores each as a whole.
 What orders them is that heartbeats and versions count the writings, and are below zero during one:
@@ -37,7 +14,7 @@ What orders them is that heartbeats and versions count the writings, and are bel
     writer: swap b to -1 - b, Win_sync, the other words, Win_sync, swap to b + 1
     reader: load, Win_sync, the other words, Win_sync, load again: both from 0 on and equal, or what was read is dropped
 
-Win_sync is a fence in both directions. If the reader saw a word of a later writing, then the swap that stands before
+Win_sync is a barrier in both ways. If the reader saw a word of a later writing, then the swap that stands before
 that word in the writer's order was done when the reader loaded again, and the two loads differ. So a row, or a copy, is
 taken whole or not at all. Nobody waits: who comes during a writing, which takes some microseconds, finds what was
 written the next time. Who is killed during a writing leaves a number below zero for ever, and is read no more.
@@ -47,7 +24,7 @@ of its own, so every row in any copy is one of those, and the greatest heartbeat
 often copies are merged. Therefore it does no harm if two standbys pass rows on at the same time.
 
 Memory of a node with n of N ranks: 64 n bytes, and 64 N for each standby if there are other nodes (64 KiB at N =
-1,024). Behind the first copy lies the node's slot for calls, as large again, which has other rules: see `lifeline`.
+1,024). Behind the first copy lies the node's slot of the `FallbackRing`, as large again, which has other rules.
 """
 
 from __future__ import annotations
@@ -115,7 +92,7 @@ class SharedRows:
 
     @property
     def slot(self) -> Bytes:
-        """The node's slot for calls, if there are other nodes."""
+        """The node's slot of the fallback ring, if there are other nodes."""
         first = self._copies[0]
         nbytes = fallback_bytes(len(first), first[0].nbytes)
         memory = self._window.shared_memory(0, self._version_at + ROW_BYTES + first.nbytes, nbytes)
@@ -228,6 +205,27 @@ class FallbackRing:
     """A rank's part in the fallback ring. `window` spans all ranks, and is freed here.
 
     It and `of_node`, the node's slot, have `fallback_bytes` each.
+
+    The ring is the table's last resort. A node may lose all its standbys, or all its neighbours. So each leader also
+    sends to the leader of the next node that it hears of, unless a mailbox leads there. While standbys live, nobody
+    does. Any rank can lead, and any rank can be a target; `FallbackTargets` chooses them.
+
+    A message is one Put of all rows behind their checksum. It has no number and no answer: rows may be merged in any
+    order and any number of times, and the next round brings another Put.
+
+        word               written by                                    read by
+        slot of a rank     whoever sends to it: a Put                    that rank, into a copy
+        slot of a node     any rank of it that got newer rows: stores    all ranks of the node, into a copy
+
+    Nothing orders these words, and several ranks may write them at once. Win_sync makes them visible. The checksum is
+    made of the reader's copy, so what is torn is dropped (see `background`). It is looked at again until it is whole.
+
+    On MPICH over libfabric a Put to a dead rank can hang or kill the sender. So a node is cut off if its search hits a
+    rank that has just died, or if all its neighbours (at distances of 1, 2, 4, ...) die at once.
+
+    Growth with N ranks: a slot of 64 N bytes for each rank, and one for each node. A look at both is two loads. A
+    leader makes one Put a round at most, unless it searches. Then it may send to all N ranks. But it has only one Put
+    under way to each, and the search ends when the next node is heard of.
     """
 
     def __init__(self, window: Window, of_node: Bytes, progress_thread: ProgressThread) -> None:

@@ -1,21 +1,6 @@
 """The rules of the membership table: which ranks pass on what is known of all ranks, to whom, and how often.
 
-See `table` for what they are for, and `shared_rows` for a row.
-
-How long each rank has been silent, of the time in which this rank looked. It needs no MPI.
-
-What this rank could not have seen is no silence: it may have been stopped (SIGSTOP, a suspended machine), or held up in
-a library, and all the others' news may still be under way to it. And where updates are long, news waits at each rank
-that passes it on. So a look adds the time since the look before, but a quarter of the timeout at most. Hence, with a
-timeout of T seconds:
-
-- after a pause of any length nobody is lost at once who was not silent for three quarters of T before it;
-- updates longer than T / 4 still add up: who is dead is lost at the fifth look after its last sign;
-- nobody is lost of whom there was a sign within the last T seconds, as no time is counted that has not passed, or at
-  one of the last four looks. Ranks that look about equally often, and pass on at each look what they know, see a sign
-  at nearly each: with updates that vary by half, over 64 nodes, the longest silence of 550,000 was four looks.
-
-Memory and time of a look: some 17 bytes and 5 ns a rank.
+They need no MPI. `membership` says what they are for, and `membership_rows` what a row is.
 """
 
 from __future__ import annotations
@@ -26,14 +11,28 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import numpy.typing as npt
 
-# The share of the timeout that one look counts for at most.
-MOST_AT_ONCE = 0.25
+from gala_mpi.mpi.waiting import MOST_AT_ONCE
+
 # Sums of such shares are rounded.
 ROUNDED = 1 + 1e-6
 
 
 class FailureDetector:
-    """Watches the heartbeats of `size` ranks: numbers that rise as long as their owner lives."""
+    """Watches the heartbeats of `size` ranks: numbers that rise as long as their owner lives.
+
+    What this rank could not have seen is no silence: it may have been stopped (SIGSTOP, a suspended machine), or held
+    up in a library, and all the others' heartbeats may still be under way to it. And where updates are long, a
+    heartbeat waits at each rank that passes it on. So a look adds the time since the look before, but a quarter of the
+    timeout at most. Hence, with a timeout of T seconds:
+
+    - after a pause of any length nobody is lost at once who was not silent for three quarters of T before it;
+    - updates longer than T / 4 still add up: who is dead is lost at the fifth look after its last sign;
+    - nobody is lost of whom there was a sign within the last T seconds, as no time is counted that has not passed, or
+      at one of the last four looks. Ranks that look about equally often, and pass on at each look what they know, see a
+      sign at nearly each: with updates that vary by half, over 64 nodes, the longest silence of 550,000 was four looks.
+
+    Memory and time of a look: some 17 bytes and 5 ns a rank.
+    """
 
     def __init__(self, size: int, timeout_s: float) -> None:
         self.timeout_s = timeout_s

@@ -16,16 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi import _native
 from gala_mpi.gossip.connections import as_flat, layout_facts, share_parameters
-from gala_mpi.gossip.consensus import (
-    BoundedCollectives,
-    DivergedError,
-    distance_to_mean,
-    mean_buffers,
-    mean_of_all,
-    store_buffers,
-)
+from gala_mpi.gossip.consensus import BoundedCollectives, DivergedError, average_all, distance_to_mean
 from gala_mpi.gossip.gossip import Gossip
 from gala_mpi.gossip.topology import Topology
 from gala_mpi.mpi.collective import ClosedTogether, DisagreementError, alike_on_all_ranks
@@ -167,12 +159,9 @@ class NodeGossip(ClosedTogether):
         """Give all ranks the mean over all nodes, each node's that over its ranks: as `Gossip.average`. Collective."""
         self._check()
         self._pause()
-        state = self._flat.host()
-        replaced = not _native.all_finite(state)
-        buffer_means = mean_buffers(self._model, state, self._together, timeout_s, self._weight) if buffers else []
-        state[:] = mean_of_all(state, self._together, timeout_s, self._weight)
-        self._flat.store_host(alike=True)
-        store_buffers(buffer_means)
+        replaced = average_all(
+            self._flat, self._together, timeout_s, buffers=buffers, model=self._model, weight=self._weight
+        )
         if self.gossip is not None:
             self.gossip.pass_over()
         return replaced

@@ -1,8 +1,9 @@
-"""Running statistics that go with the parameters: merged by the same weights, as populations.
+"""What gossip averages: one flat vector of float32 parameters, and the running statistics that go with them.
 
-They are an array (3, n), float64: the count, the mean and M2, the sum of squared distances to the mean, of n values. A
-message carries them behind the parameters. Where parameters become the sum of w_k x_k, the statistics become those of
-all ranks' rows together, in which each row of rank k counts as w_k rows. So
+The statistics are merged by the same weights as the parameters, as populations. They are an array (3, n), float64: the
+count, the mean and M2, the sum of squared distances to the mean, of n values. A message carries them behind the
+parameters. Where parameters become the sum of w_k x_k, the statistics become those of all ranks' rows together, in
+which each row of rank k counts as w_k rows. So
 
 - they are those of the data that the parameters come from, by the same shares, and ranks that hold the same keep it;
 - the count is the weighted mean of the counts. It stays that of one rank's data, however often ranks mix, and new rows
@@ -15,8 +16,6 @@ A value whose statistics are not finite on some rank is left out there, and the 
 
 Averaging variances would ignore the spread between means. Raw sums of squares cannot resolve a deviation of 1 near 1e8,
 even in float64.
-
-What gossip averages: one flat vector of float32 values, wherever it lives. Knows nothing of torch.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ Numbers rise over all ranks that this one sends to, so that the answer of an ear
 may land over the answer to that, which then comes again (see `background`;
 tests/support/programs/progress_thread_properties.py turns such edges in any order).
 
-A rank may be dead and not lost yet, and a call of MPI to a dead one may never return (`progress_thread`). So no rank
+A rank may be dead and not lost yet, and a call of MPI to a dead one may never return (`delivery`). So no rank
 turns to another that has given no sign since it was found. What remains is a death while such a sign is on its way.
 
 Whether the others are one graph is found by walking along their edges: the only thing in an exchange whose time grows

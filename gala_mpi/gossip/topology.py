@@ -17,7 +17,7 @@ the same has one round.
     bidirectional-ring    r -> r - 1 and r + 1
     exponential           r -> r + 2^k for every 2^k < N
     one-peer-exponential  r -> r + 2^k, with k = 0, 1, ... in turn: one message an update
-    base-2                at most one peer an update; after one period the exact mean, for every N; `base_graph`
+    base-2                at most one peer an update; the exact mean after a period, for every N; `graphs.base_graph`
     base-3                the same, of at most two peers
     base-4                the same, of at most three peers
     hypercube             r -> r with one bit changed; N is a power of two
@@ -25,7 +25,7 @@ the same has one round.
                           coincide on a side of two are one; on a grid of one row it is a bidirectional ring
     star                  every rank <-> rank 0, the hub
     complete              everyone -> everyone
-    hierarchical          one-peer exponential inside a node, and over the nodes; `hierarchy`
+    hierarchical          one-peer exponential inside a node, and over the nodes; `graphs.hierarchical`
     auto                  one of the others, by the number of ranks and their placement; `chosen`
 
 Ranks stand in these graphs node by node: r + 1 is the next rank of the same node, if there is one. Where the launcher
@@ -33,12 +33,7 @@ went from node to node (`mpirun --map-by node`), a ring by the ranks' numbers al
 network.
 
 A name that is none of these and is the path of a file is read as an edge list (`edge_list`), by the ranks' numbers.
-
-A topology that all ranks have alike: an edge list is read by rank 0 alone, and told to the others.
-
-The others may not see the file, or another one of that name. What rank 0 cannot use, all ranks refuse alike.
-
-Whether those that are left of a topology are one graph, and the ring that makes them one.
+In a job rank 0 alone reads it, as the others may not see the file, or see another one of that name.
 """
 
 from __future__ import annotations
@@ -75,19 +70,6 @@ from gala_mpi.mpi.collective import alike_on_all_ranks
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
-
-
-__all__ = [
-    "HIERARCHICAL",
-    "TOPOLOGIES",
-    "Topology",
-    "called",
-    "make_changing_topology",
-    "make_topology",
-    "mixing_weights",
-    "topology_warning",
-    "with_edges",
-]
 
 
 AUTO = "auto"
@@ -148,7 +130,7 @@ class Topology:
             edges = in_edges or (() if isinstance(rule, Rule) else rule)
             rounds = _listed_rounds(size, edges, in_weights or (() if isinstance(mark, str) else mark), rotating)
             rule = table(rounds)
-            mark = _digest(repr(rounds))
+            mark = short_hash(repr(rounds))
         vars(self).update(name=name, size=size, rule=rule, mark=mark)
 
     @property
@@ -214,7 +196,7 @@ class Topology:
     @property
     def digest(self) -> str:
         """A hash that is the same on all ranks if their graphs are."""
-        return _digest(f"{self.name} {self.size} {self.mark}")
+        return short_hash(f"{self.name} {self.size} {self.mark}")
 
 
 def _listed_rounds(
@@ -309,11 +291,11 @@ def make_topology(name: str, size: int, nodes: Sequence[str] | None = None) -> T
         node_numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes or [""]))}
         numbers = [node_numbers[node] for node in nodes or [""] * size]
         if name == HIERARCHICAL:
-            return Topology(name, size, hierarchical(numbers), _digest(repr(numbers)))
+            return Topology(name, size, hierarchical(numbers), short_hash(repr(numbers)))
         order = sorted(range(size), key=numbers.__getitem__)
         if order == list(range(size)):
             return Topology(name, size, TOPOLOGIES[name](size))
-        return Topology(name, size, in_order(TOPOLOGIES[name](size), order), _digest(repr(order)))
+        return Topology(name, size, in_order(TOPOLOGIES[name](size), order), short_hash(repr(order)))
     path = at_home("topology", Path(name))
     with reaching("topology", name):
         is_file = path.is_file()
@@ -326,7 +308,7 @@ def make_topology(name: str, size: int, nodes: Sequence[str] | None = None) -> T
 
 def with_edges(name: str, in_weights: Sequence[Weights]) -> Topology:
     """Return a graph of which all edges are known, as a file has them: `in_weights[target][source]`."""
-    return Topology(name, len(in_weights), table([in_weights]), _digest(repr(in_weights)))
+    return Topology(name, len(in_weights), table([in_weights]), short_hash(repr(in_weights)))
 
 
 def make_changing_topology(edges: Callable[[int], Iterable[Edge]], size: int, period: int) -> Topology:
@@ -343,10 +325,11 @@ def make_changing_topology(edges: Callable[[int], Iterable[Edge]], size: int, pe
     if size < 1 or period < 1:
         raise ValueError(f"a topology of {size} ranks and {period} updates: expected 1 or more of both")
     rounds = edges_by_update(edges, size, period)
-    return Topology("changing", size, table(rounds), _digest(repr(rounds)))
+    return Topology("changing", size, table(rounds), short_hash(repr(rounds)))
 
 
-def _digest(text: str) -> str:
+def short_hash(text: str) -> str:
+    """Return a hash by which ranks compare what is too large to send."""
     return hashlib.blake2b(text.encode(errors="surrogateescape"), digest_size=8).hexdigest()
 
 

@@ -1,21 +1,10 @@
 """How parameters go out and messages come in: posted, taken, mixed or rejected, and counted.
 
-Who is sent to, and when there is a mix, `gossip` decides.
+`Gossip` decides whom to send to, and when to mix.
 
-A message has the parameters in the type of the wire, and behind them the statistics that go with them (`moments`), as
+A message has the parameters in the type of the wire, and behind them the statistics that go with them (`state`), as
 they are when it is posted. They are one payload, so what protects the parameters protects both; and the statistics are
 merged where, and only where, the parameters are mixed.
-
-The ranks that a rank mixes with: who is heard, who is lost, and who is waited for.
-
-A neighbour is heard when it leaves a message. One that leaves none for the timeout is lost: it is left out of mixing
-and of waiting, until it is heard again. One that has said that it has finished, or pauses, leaves none, and is not
-waited for.
-
-Patience runs only while this rank looks. Between two looks it may have been stopped, for longer than the timeout, and
-those who wait for it meanwhile send nothing: of that time but a part of the timeout counts. Where updates are long, the
-parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the part is divided
-by their number.
 """
 
 from __future__ import annotations
@@ -34,9 +23,10 @@ import numpy.typing as npt
 
 from gala_mpi import _native
 from gala_mpi.gossip.graphs import Weights
-from gala_mpi.gossip.membership_rules import MOST_AT_ONCE, ROUNDED
+from gala_mpi.gossip.membership_rules import ROUNDED
 from gala_mpi.gossip.state import NONE, Appendix, Flat, Moments
 from gala_mpi.gossip.topology import mixing_weights
+from gala_mpi.mpi.waiting import MOST_AT_ONCE
 
 if TYPE_CHECKING:
     from gala_mpi.gossip.background import BackgroundInbox
@@ -93,8 +83,17 @@ class InNeighbours:
     """All in-neighbours of a rank, of which those are lost that are silent for `timeout_s` seconds.
 
     `rounds` has the weights of messages in each round of the topology (`Topology.rounds`). `max_staleness` is the
-    number of updates without a message of a neighbour after which that one is waited for; None: nobody ever is.
-    While this rank is `stuck` (`MembershipTable.stuck`), the log does not blame those that it loses.
+    number of updates without a message of a neighbour after which that one is waited for; None: nobody ever is. While
+    this rank is `stuck` (`MembershipTable.stuck`), the log does not blame those that it loses.
+
+    A neighbour is heard when it leaves a message. One that leaves none for the timeout is lost: it is left out of
+    mixing and of waiting, until it is heard again. One that has said that it has finished, or pauses, leaves none, and
+    is not waited for.
+
+    Patience runs only while this rank looks. Between two looks it may have been stopped, for longer than the timeout,
+    and those who wait for it meanwhile send nothing: of that time but a part of the timeout counts. Where updates are
+    long, the parts add up. In a topology of several rounds, in which a neighbour may send in one of them alone, the
+    part is divided by their number.
     """
 
     def __init__(

@@ -1,5 +1,1 @@
-"""MPI as the rest uses it: windows that others write into, waits that end, agreement among ranks.
-
-Imports the ground alone; imported by `gossip`, `storage`, `doctor`, `bench`, `train`, `eval` and `job`. Entry point:
-`window.Window`.
-"""
+"""MPI as the rest uses it: windows that other ranks write into, waits with deadlines, and agreement among ranks."""

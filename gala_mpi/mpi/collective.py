@@ -1,7 +1,4 @@
-"""Agreement among ranks: on what went wrong, on what they were given, and on the end of what they share.
-
-The ranks of a job in groups of one size, each on one node as far as that can be.
-"""
+"""Agreement among ranks: on what went wrong, on what they were given, on their groups, and on their end."""
 
 from __future__ import annotations
 

@@ -59,7 +59,8 @@ def in_words(space: Room | None, need: int, place: Path) -> str:
     """Describe the room that windows of `need` bytes together find at their place."""
     if space is None:
         return f"there is no {place}"
-    return f"the windows need {format_bytes(need)} of {place}, {format_bytes(space.free)} of {format_bytes(space.total)} free"
+    free = f"{format_bytes(space.free)} of {format_bytes(space.total)} free"
+    return f"the windows need {format_bytes(need)} of {place}, {free}"
 
 
 def enlarge(space: Room | None, need: int, library: str) -> str:

@@ -1,7 +1,4 @@
-"""Waiting for other ranks: with a deadline, or for what is sure to come since whoever is silent becomes lost.
-
-The end of a thread that has called MPI.
-"""
+"""Waiting with a deadline: by polling, or under a watchdog that ends the process if a call blocks."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from gala_mpi.user_code import PROGRESS
 
 YIELD_FOR_S = 0.002
 LONGEST_SLEEP_S = 0.001
-# The share of its time that a wait counts at most between two looks, as `gossip.membership.detector` does.
+# The share of a timeout that the time between two looks counts for at most: the process may have been stopped.
 MOST_AT_ONCE = 0.25
 WATCH_EVERY_S = 0.5
 SPEAK_WITHIN_S = 10
@@ -61,7 +58,7 @@ def wait_until(done: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-class Deadlines(Protocol):
+class CallLimiter(Protocol):
     """What can bound a call that blocks."""
 
     def limit(self, timeout_s: float, message: str) -> AbstractContextManager[None]:

@@ -5,12 +5,11 @@ no other lock ever (MPI-4.1, sections 12.5 and 12.7). Control words are touched 
 their owner too: the processor's own where all ranks share the memory, else MPI's. Those are atomic against each other,
 never against a load or store of the processor.
 
-What Open MPI's one-sided components need, so that a slow or stopped rank holds up no other.
-
-osc/ucx, the default on InfiniBand, calls `ucp_worker_fence` in Win_sync, around locked atomics, and before version 5 in
-every Rput. From UCX 1.16 that fence is a blocking flush which serves no other worker, so two ranks in it can wait for
-each other. In version 5.0 an Rput's request waits for all targets of the window, and 255 pending ones abort the process
-(Open MPI's issue 14192). So none of these calls is used. No setting would do: UCX reads its own as MPI starts.
+Open MPI needs more care, so that a slow or stopped rank holds up no other. Its osc/ucx, the default on InfiniBand,
+calls `ucp_worker_fence` in Win_sync, around locked atomics, and before version 5 in every Rput. From UCX 1.16 that
+fence is a blocking flush which serves no other worker, so two ranks in it can wait for each other. In version 5.0 an
+Rput's request waits for all targets of the window, and 255 pending ones abort the process (Open MPI's issue 14192). So
+none of these calls is used. No setting would do: UCX reads its own as MPI starts.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ class EchoedPuts:
     A Get of the first byte of the target's window follows each Put. Its owner sets that byte to 1 once, here.
 
     The echo limits what is in flight, but is not MPI's completion: on several rails the Get may overtake the Put. So
-    buffers are kept alive until a flush, and receivers check what they get (`gossip.transport.background`). A flush
+    buffers are kept alive until a flush, and receivers check what they get (`gossip.background`). A flush
     blocks for one round trip. It is rare, and goes only to a target that has just answered.
     """
 
@@ -244,7 +243,7 @@ class Window:
 
     Making and freeing it are collective. Making it raises RuntimeError where the library has none of
     the unified memory model. Offsets and sizes are in bytes, from the first page of the target's memory. In a window on
-    which a second thread works (see `progress_thread`) operations are started, and each is waited for alone. A flush,
+    which a second thread works (the progress thread) operations are started, and each is waited for alone. A flush,
     which may wait for all that the process has started, towards dead ranks too, and with the library locked (MPICH over
     libfabric), is not for it.
 
@@ -353,7 +352,7 @@ class Window:
         """Start to write `data` (contiguous) into the target's memory, without ever waiting.
 
         Once the request is complete `data` may change; it may arrive later. Over osc/ucx such a change may still
-        be sent, and a test of the request now and then flushes: see `openmpi.EchoedPuts`.
+        be sent, and a test of the request now and then flushes: see `EchoedPuts`.
         """
         if self._shared:
             self.put(data, target, offset)
@@ -388,7 +387,7 @@ class Window:
     def sync(self) -> None:
         """Order this rank's loads and stores of its own memory against the one-sided accesses around them."""
         if self.over_ucx:
-            # Its Win_sync can deadlock (see `openmpi`). In the unified model a memory barrier is all that is needed.
+            # Its Win_sync can deadlock (see the top). In the unified model a memory barrier is all that is needed.
             _native.fence()
         else:
             self._win.Sync()

@@ -1,25 +1,8 @@
-"""The checks that are worth making at the start of every run: what would ruin it, in less than a tenth of a second.
+"""The checks at the start of every run: of the launcher, the MPI library, the cores, the memory and the GPU.
 
-Checks of the launcher, the cores, the shared memory and the GPU, which training makes at its start.
-
-What a check found: OK, WARN or FAIL in one line, with the setting that mends it; and how findings are shown.
-
-OK: nothing to do. WARN: a run works, but slower than it could, or with a risk. FAIL: a run breaks, or is not
-the run that was meant.
-
-MPI libraries and launchers: which one this is, whether they fit each other, and what is set where.
-
-Pure functions of values that the caller reads; nothing here calls MPI.
-
-Which cores the ranks of a node may use, and how many threads want them. Pure functions of values.
-
-A rank takes its threads from its share of the cores that it may run on, so a wrong mask costs speed silently.
-
-What a run needs of a node's file systems: /dev/shm for the windows, and a folder where HDF5 works as it is used.
-
-The functions that judge are pure; those that look or write are local, and leave nothing behind.
-
-Whether a GPU can run a kernel.
+`gala-mpi doctor` makes them too. Each gives a finding in one line, with the setting that mends it. OK: nothing to do.
+WARN: a run works, but slower than it could, or with a risk. FAIL: a run breaks, or is not the run that was meant.
+Importing this module does not start MPI.
 """
 
 from __future__ import annotations
@@ -119,7 +102,7 @@ THREADS = {
 
 
 @dataclass(frozen=True)
-class Launch:
+class LauncherInfo:
     """What the launcher's variables say of this process; no launcher: an empty name, and one rank."""
 
     launcher: str = ""
@@ -127,7 +110,7 @@ class Launch:
     rank: int | None = None
 
 
-def launch(environ: Mapping[str, str]) -> Launch:
+def launch(environ: Mapping[str, str]) -> LauncherInfo:
     """Return what the environment says of the launcher."""
     for launcher, size_name, rank_name in LAUNCHERS:
         size = environ.get(size_name, "")
@@ -136,23 +119,23 @@ def launch(environ: Mapping[str, str]) -> Launch:
         if size.isdigit() and rank.isdigit():
             # With --mpi=pmi2 or pmix srun sets the variables of the others too.
             by_srun = (environ.get("SLURM_STEP_NUM_TASKS"), environ.get("SLURM_PROCID")) == (size, rank)
-            return Launch("srun" if by_srun else launcher, int(size), int(rank))
-    return Launch()
+            return LauncherInfo("srun" if by_srun else launcher, int(size), int(rank))
+    return LauncherInfo()
 
 
-def ranks_here(launched: Launch, environ: Mapping[str, str]) -> int:
-    """Return ranks on this node by the launcher's word; all of them where it says nothing of nodes."""
+def ranks_here(launched: LauncherInfo, environ: Mapping[str, str]) -> int:
+    """Return the number of ranks on this node by the launcher's word; all of them where it says nothing of nodes."""
     given = (environ.get(name, "") for name in LOCAL_SIZES)
     return next((int(value) for value in given if value.isdigit()), launched.size)
 
 
-def rank_here(launched: Launch, environ: Mapping[str, str]) -> int:
+def rank_here(launched: LauncherInfo, environ: Mapping[str, str]) -> int:
     """Return this rank's number on its node by the launcher's word; its own where that says nothing of nodes."""
     given = (environ.get(name, "") for name in LOCAL_RANKS)
     return next((int(value) for value in given if value.isdigit()), launched.rank or 0)
 
 
-def singletons(launched: Launch, size: int, library: str) -> list[Finding]:
+def singletons(launched: LauncherInfo, size: int, library: str) -> list[Finding]:
     """Fail if the launcher started more ranks than the MPI library sees: they are separate runs of one rank."""
     if size > 1 or launched.size == 1:
         return []
@@ -169,7 +152,7 @@ def singletons(launched: Launch, size: int, library: str) -> list[Finding]:
 
 
 def matching_launcher(name: str) -> str:
-    """Return the launcher that belongs to a family, and serves."""
+    """Return the launcher that belongs to a family of MPI libraries."""
     if name == "intel":
         return "mpiexec.hydra"
     owner = {"openmpi": "Open MPI", "mvapich": "MVAPICH", "mpich": "MPICH"}.get(name, "this MPI")
@@ -209,7 +192,7 @@ def check_windows(problem: str, library: str) -> Finding:
     return Finding("mpi.window", FAIL, problem, fix, values)
 
 
-def bind_fix(launched: Launch, library: str, cores: int) -> str:
+def bind_fix(launched: LauncherInfo, library: str, cores: int) -> str:
     """Return how to give every rank `cores` cores of its own."""
     if launched.launcher in ("srun", "Slurm"):
         return f"srun --cpus-per-task={cores} --cpu-bind=cores"
@@ -243,14 +226,15 @@ def placed(node: str, environ: Mapping[str, str]) -> RankPlacement:
 
 
 def sharing(places: Sequence[RankPlacement], rank: int) -> int:
-    """Return the ranks that may run on some core of this rank, itself included."""
+    """Count the ranks that may run on some core of this rank, itself included."""
     here = places[rank]
     return sum(1 for other in places if other.node == here.node and other.cpus & here.cpus)
 
 
 def share(places: Sequence[RankPlacement], rank: int) -> int:
-    """Return the cores that a rank has for itself, beside others in `places`: as many threads may it start.
+    """Count the cores that a rank has for itself, beside the others in `places`. It may start that many threads.
 
+    A rank takes its threads from this share, so a wrong mask costs speed silently.
     Where Slurm binds nobody, a rank may use cores that are given to other jobs.
     """
     here = places[rank]
@@ -259,7 +243,7 @@ def share(places: Sequence[RankPlacement], rank: int) -> int:
 
 
 def cores_of_node() -> int:
-    """Return cores that this node, or the container, has for all ranks together."""
+    """Count the cores that this node, or the container, has for all ranks together."""
     for path in CPUSETS:
         if path.is_file():
             spans = [span.partition("-") for span in path.read_text("ascii").strip().split(",") if span]
@@ -267,7 +251,7 @@ def cores_of_node() -> int:
     return os.cpu_count() or 1
 
 
-def bindings(places: Sequence[RankPlacement], launched: Launch, library: str) -> list[Finding]:
+def bindings(places: Sequence[RankPlacement], launched: LauncherInfo, library: str) -> list[Finding]:
     """Return one finding for each set of ranks that share cores; `places[r]` is that of rank r."""
     findings = []
     for node_ranks in by_node(places):
@@ -276,7 +260,7 @@ def bindings(places: Sequence[RankPlacement], launched: Launch, library: str) ->
     return findings
 
 
-def needless(places: Sequence[RankPlacement], launched: Launch, library: str) -> list[Finding]:
+def avoidable_sharing(places: Sequence[RankPlacement], launched: LauncherInfo, library: str) -> list[Finding]:
     """Return the findings of `bindings` on ranks that share cores while others of their node are left alone."""
     bad = [finding for finding in bindings(places, launched, library) if finding.status != OK]
     return [
@@ -308,7 +292,7 @@ def _overlapping(
 
 
 def _binding(
-    ranks: tuple[int, ...], cpus: frozenset[int], here: Sequence[RankPlacement], launched: Launch, library: str
+    ranks: tuple[int, ...], cpus: frozenset[int], here: Sequence[RankPlacement], launched: LauncherInfo, library: str
 ) -> Finding:
     node_ranks = len(here)
     node_cores = here[0].node_cores
@@ -472,7 +456,7 @@ def check_start(comm: Intracomm, nbytes_needed_per_rank: int, out: Path | None, 
     facts = comm.allgather((here, space, nbytes_needed_per_rank, visible, out and room(out)))
     places = [fact[0] for fact in facts]
     launcher = launch(os.environ)
-    findings = singletons(launcher, comm.size, library) + needless(places, launcher, library)
+    findings = singletons(launcher, comm.size, library) + avoidable_sharing(places, launcher, library)
     for ranks in by_node(places):
         need = sum(facts[rank][2] for rank in ranks)
         findings.append(shared_memory(facts[ranks[0]][1], need, ranks, library, of_windows))

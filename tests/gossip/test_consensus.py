@@ -11,7 +11,8 @@ import torch
 from conftest import SUPPORT, Mpi
 from torch import nn
 
-from gala_mpi.gossip.consensus import mean_buffers
+from gala_mpi.gossip.consensus import average_all
+from gala_mpi.gossip.state import FlatArray
 
 
 class Alone:
@@ -32,7 +33,7 @@ def test_no_two_layouts_of_buffers_pass_for_one() -> None:
     for number in range(1000):
         model, ranks = nn.Module(), Alone()
         model.register_buffer(f"buffer{number}", torch.zeros(1))
-        mean_buffers(model, np.zeros(1, np.float32), ranks, 1.0)
+        average_all(FlatArray(np.zeros(1, np.float32)), ranks, 1.0, buffers=True, model=model)
         marks.add(ranks.given[0].tobytes())
     assert len(marks) == 1000
 

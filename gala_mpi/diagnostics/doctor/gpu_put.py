@@ -1,6 +1,6 @@
 """gala-mpi doctor --probe-gpu-put FILE: whether this MPI library sends from a GPU's memory to other nodes.
 
-Each rank sends to a rank of the next node as training would: by `device_put` and the progress thread. The
+Each rank sends to a rank of the next node as training would: by `DevicePuts` and the progress thread. The
 receiver compares every byte. A library that cannot do it may end the job, or hang until the doctor's deadline. Then
 there is no record either.
 """

@@ -26,7 +26,7 @@ from gala_mpi.train.preflight import (
     OK,
     WARN,
     Finding,
-    Launch,
+    LauncherInfo,
     RankPlacement,
     bindings,
     by_node,
@@ -99,7 +99,7 @@ def check_ranks(ranks: Sequence[RankInfo]) -> list[Finding]:
     ]
 
 
-def check_launch(launched: Launch, nodes: list[str], library: str) -> list[Finding]:
+def check_launch(launched: LauncherInfo, nodes: list[str], library: str) -> list[Finding]:
     """Report how many ranks there are on how many nodes, or fail if they are separate runs."""
     apart = singletons(launched, len(nodes), library)
     if apart:

@@ -24,26 +24,10 @@ That parameters are not finite is found with the message, so an update later tha
 if all of its values are finite; the receiver does not look again. Distances to messages are those of the mix before.
 
 Messages to and from ranks whose devices cannot reach each other go through page-locked memory. So do those to other
-nodes, unless MPI reads them from the device (`device_put`).
+nodes, unless MPI reads them from the device (`DevicePuts`).
 
 A helper thread for `publish` would contend for the GIL, and a CUDA event that both ranks share would hang the receiver
 if the sender died.
-
-Messages to other nodes that a CUDA-aware MPI library reads straight from the device.
-
-The protocol is that of `background`, and the receiver's slot is in host memory as ever. Only the payload of each of the
-sender's three snapshots lies on its device. It changes hands with its snapshot:
-
-    word       written by                                        read by
-    payload    the device, beside the training, while its        MPI, in the progress thread's Put, after `publish`;
-               snapshot is the spare one                         and that comes after the device's event
-
-The host never sees such a payload. So the device makes its part of the checksum: the `digest`.
-
-A library that is not CUDA-aware ends the process when it is given such memory, or sends something else. So this way is
-taken only where another job has tried it (`put_probe`).
-
-Growth: three payloads of device memory for each out-neighbour on another node.
 """
 
 from __future__ import annotations
@@ -89,6 +73,21 @@ class DevicePuts:
     """Payloads of `nbytes` on `device`, for those of the `deliveries` that a progress thread carries: its `outboxes`.
 
     Raises RuntimeError if the device has no room. It is freed after the progress thread has ended.
+
+    A CUDA-aware MPI library reads them straight from the device. The protocol is that of `background`, and the
+    receiver's slot is in host memory as ever. Only the payload of each of the sender's three snapshots lies on its
+    device. It changes hands with its snapshot:
+
+        word       written by                                        read by
+        payload    the device, beside the training, while its        MPI, in the progress thread's Put, after `publish`;
+                   snapshot is the spare one                         and that comes after the device's event
+
+    The host never sees such a payload. So the device makes its part of the checksum: the `digest`.
+
+    A library that is not CUDA-aware ends the process when it is given such memory, or sends something else. So this way
+    is taken only where another job has tried it (`put_probe`).
+
+    Growth: three payloads of device memory for each out-neighbour on another node.
     """
 
     def __init__(self, device: Device, deliveries: Iterable[Delivery], nbytes: int) -> None:

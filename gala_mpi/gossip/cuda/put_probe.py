@@ -1,4 +1,4 @@
-"""The record of a probe which has shown that an MPI library sends from GPU memory rightly (`device_put`).
+"""The record of a probe which has shown that an MPI library sends from GPU memory rightly (`DevicePuts`).
 
 The probe is a job of its own, as it may crash: `gala-mpi doctor --probe-gpu-put FILE`. It writes its record only if
 every message arrived as it was sent. The record holds for the same library, with the same settings, on the same hosts.

@@ -27,8 +27,8 @@ from gala_mpi.train.preflight import FAIL, OK, WARN, Finding, merge
 from gala_mpi.units import format_bytes, spans
 
 MPICH, OPENMPI = "MPICH Version: 5.0.2", "Open MPI v5.0.11, package: ..."
-SRUN = libraries.Launch("srun", 4, 0)
-NO_LAUNCH = libraries.Launch()
+SRUN = libraries.LauncherInfo("srun", 4, 0)
+NO_LAUNCH = libraries.LauncherInfo()
 
 
 # Findings
@@ -88,25 +88,25 @@ def test_the_family_of_a_library(library: str, family: str) -> None:
     [
         ({}, NO_LAUNCH),
         ({"SLURM_NTASKS": "4"}, NO_LAUNCH),  # a shell in an allocation
-        ({"SLURM_NTASKS": "4", "SLURM_PROCID": "2"}, libraries.Launch("Slurm", 4, 2)),
-        ({"SLURM_NTASKS": "4", "SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}, libraries.Launch("srun", 1, 0)),
+        ({"SLURM_NTASKS": "4", "SLURM_PROCID": "2"}, libraries.LauncherInfo("Slurm", 4, 2)),
+        ({"SLURM_NTASKS": "4", "SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}, libraries.LauncherInfo("srun", 1, 0)),
         # An mpirun inside an allocation has the last word.
         (
             {"SLURM_NTASKS": "4", "SLURM_PROCID": "0", "PMI_SIZE": "1", "PMI_RANK": "0"},
-            libraries.Launch("the mpirun of MPICH or Intel MPI", 1, 0),
+            libraries.LauncherInfo("the mpirun of MPICH or Intel MPI", 1, 0),
         ),
         # But srun --mpi=pmi2 sets its variables too.
         (
             {"SLURM_STEP_NUM_TASKS": "8", "SLURM_PROCID": "3", "PMI_SIZE": "8", "PMI_RANK": "3"},
-            libraries.Launch("srun", 8, 3),
+            libraries.LauncherInfo("srun", 8, 3),
         ),
         (
             {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "1"},
-            libraries.Launch("the mpirun of Open MPI", 2, 1),
+            libraries.LauncherInfo("the mpirun of Open MPI", 2, 1),
         ),
     ],
 )
-def test_what_the_environment_says_of_the_launcher(environ: dict[str, str], expected: libraries.Launch) -> None:
+def test_what_the_environment_says_of_the_launcher(environ: dict[str, str], expected: libraries.LauncherInfo) -> None:
     assert libraries.launch(environ) == expected
 
 
@@ -117,10 +117,14 @@ def test_what_the_environment_says_of_the_launcher(environ: dict[str, str], expe
         (SRUN, OPENMPI, "srun --mpi=pmix"),
         (SRUN, "CRAY MPICH", "srun --mpi=cray_shasta"),
         (SRUN, "Intel(R) MPI", "I_MPI_PMI_LIBRARY"),
-        (libraries.Launch("the mpirun of MPICH or Intel MPI", 4, 0), OPENMPI, "start with the mpirun of Open MPI"),
+        (
+            libraries.LauncherInfo("the mpirun of MPICH or Intel MPI", 4, 0),
+            OPENMPI,
+            "start with the mpirun of Open MPI",
+        ),
     ],
 )
-def test_ranks_that_are_runs_of_their_own_fail(found: libraries.Launch, library: str, fix: str) -> None:
+def test_ranks_that_are_runs_of_their_own_fail(found: libraries.LauncherInfo, library: str, fix: str) -> None:
     [finding] = node_checks.check_launch(found, ["node"], library)
     assert finding.status == FAIL and "started 4 ranks" in finding.message and fix in finding.fix
 
@@ -221,7 +225,9 @@ def test_ranks_that_share_cores(
     assert [(finding.status, finding.ranks) for finding in findings] == expected
     # Of ranks that are all on one core a run is told however few its node has.
     told = {FAIL, WARN} if places[0].node_cores >= len(places) else {FAIL}
-    assert placement.needless(places, SRUN, MPICH) == [finding for finding in findings if finding.status in told]
+    assert placement.avoidable_sharing(places, SRUN, MPICH) == [
+        finding for finding in findings if finding.status in told
+    ]
 
 
 def test_more_ranks_than_cores_work_and_are_warned_of() -> None:
@@ -240,7 +246,7 @@ def test_more_ranks_than_cores_work_and_are_warned_of() -> None:
         (NO_LAUNCH, "Intel(R) MPI", "I_MPI_PIN"),
     ],
 )
-def test_the_fix_for_a_binding_is_that_of_the_launcher(found: libraries.Launch, library: str, fix: str) -> None:
+def test_the_fix_for_a_binding_is_that_of_the_launcher(found: libraries.LauncherInfo, library: str, fix: str) -> None:
     [finding] = placement.bindings([place({0}), place({0})], found, library)
     assert fix in finding.fix
 
@@ -318,7 +324,7 @@ def test_mpi_itself_needs_shared_memory() -> None:
     room = Room(64 * 10**6, 60 * 10**6)
     assert storage.too_small_to_start(room, 7) == "" == storage.too_small_to_start(Room(1, 1), 1)
     assert "MPI may crash as it starts 8 ranks" in storage.too_small_to_start(room, 8)
-    found = libraries.Launch("srun", 32, 0)
+    found = libraries.LauncherInfo("srun", 32, 0)
     assert libraries.ranks_here(found, {}) == 32
     assert libraries.ranks_here(found, {"OMPI_COMM_WORLD_LOCAL_SIZE": "8"}) == 8
 

@@ -312,7 +312,7 @@ def test_survivors_of_one_hosts_ranks_finish(cluster: Cluster, mpich: Mpi, tmp_p
 def test_when_a_hosts_first_rank_is_killed_nobody_else_is_lost(
     cluster: Cluster, mpich: Mpi, leader: int, tmp_path: Path
 ) -> None:
-    """The first rank of a host speaks for all of it to the other."""
+    """The first rank of a host sends the heartbeats of all its ranks to the other."""
     mpi, folder = on_cluster(cluster, mpich, 2), tmp_path / "run"
     with started(mpi, folder, 4, timeout_s=PATIENT_S, budget=PATIENT_BUDGET) as process:
         os.kill(rank_on(cluster, leader), signal.SIGKILL)
