@@ -1,7 +1,4 @@
-"""Versions of stored formats, and the one reader and writer of versioned JSON files.
-
-Text in CSV files that a spreadsheet shows as text, and does not evaluate.
-"""
+"""Versions of stored formats, the one reader and writer of versioned JSON files, and safe cells for CSV files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What the commands share: their options, the files that they write, and what they say.
-
-Tables whose text a spreadsheet shows as text, and does not evaluate.
-"""
+"""What the commands share: their options, the files that they write, and what they print."""
 
 from __future__ import annotations
 

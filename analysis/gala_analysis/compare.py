@@ -40,7 +40,6 @@ from gala_mpi.runs.reader import RunError
 
 RESAMPLES = 2000
 SEED = 1
-Scores = list[np.ndarray]
 """Of a group: the scores of its runs on each task."""
 
 

@@ -252,7 +252,7 @@ def of_hosts(run: Run, apart_s: float) -> Iterator[Event]:
     first = {(one.number, node): rank for one in run.segments for rank, node in sorted(one.nodes.items(), reverse=True)}
     looks = run.pieces("memory", ["time_s", "update", "host_free_bytes", "host_swap_bytes"], void=True)
     for (rank, segment), pieces in by_file(looks):
-        node = next(one.nodes[rank] for one in run.segments if one.number == segment)
+        node = next(one.headers[rank].node for one in run.segments if one.number == segment)
         if first[segment, node] != rank:
             continue
         rows = pd.concat(pieces)

@@ -189,7 +189,8 @@ def main(arguments: Sequence[str]) -> None:
         elif data["correlation"].isna().mean() > 0.5:
             say(
                 f"{given}: mixing hides the correlation: {data['mixed'].median():.0%} of the differences vanish by the "
-                f"next sketch, {format_count(data['updates'].median(), 'update')} later; train with --sketch-gradients, "
+                f"next sketch, {format_count(data['updates'].median(), 'update')} later; "
+                "train with --sketch-gradients, "
                 "or a smaller --sketch-every-s"
             )
         else:

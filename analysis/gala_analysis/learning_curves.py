@@ -75,14 +75,14 @@ def total(
         part = known[(numbers >= first.number) & (numbers < (following.number if following else np.inf))]
         of_rank = dict(iter(part.groupby("rank")))
         ranks = first.files.keys() | of_rank.keys()
-        if first.begins and not mean:
+        if not mean:
             # A rank whose file is missing has taken steps before this start, too.
-            begins = [getattr(begin, column) for begin in first.begins.values()]
+            begins = [getattr(header.begin, column) for header in first.headers.values()]
             summed[inside] += max(first.size - len(ranks), 0) * np.mean(begins)
         for rank in ranks:
             rows = of_rank.get(rank, part[:0]).sort_values(["time_s", "agent_steps"])
             times = np.concatenate([[since], rows["time_s"]])
-            begin = getattr(first.begins[rank], column) if rank in first.begins else 0.0
+            begin = getattr(first.headers[rank].begin, column) if rank in first.headers else 0.0
             counts = np.concatenate([[begin], rows[column]])
             summed[inside] += np.interp(time_s[inside], times, counts) / (len(ranks) if mean else 1)
     return summed
@@ -318,7 +318,8 @@ def main(arguments: Sequence[str]) -> None:
         full = trusted(data)
         final, best = (legible(one, 2, commas=False) for one in (last["mean_return"], full["mean_return"].max()))
         say(
-            f"{given}: {format_count(last['episodes'], 'episode')}, {format_count(last['agent_steps'], 'agent step')} in "
+            f"{given}: {format_count(last['episodes'], 'episode')}, "
+            f"{format_count(last['agent_steps'], 'agent step')} in "
             f"{last['time_s']:,.0f} s to the last of them; mean return {final} at the end, "
             f"{best} at best{' (provisional)' * bool(last['provisional'])}"
         )

@@ -1,15 +1,11 @@
-"""Reading a run's folder: the tables of all ranks and segments as data frames, whole or in pieces.
+"""Reads a run's folder: the tables of all ranks and segments as data frames, whole or in pieces.
 
-Reads files that are still being written, and files whose writer was killed. Needs h5py, NumPy and pandas only.
+It reads files that are still being written, and files whose writer was killed. Warnings and progress go to standard
+error.
 
-What is said while a run is read: to standard error, as results go to files and standard output.
-
-Lets runs be compared by their --env-kwargs and conditions, while nothing that is written shows a value.
-
-Each run keys its digests differently, and runs before schema 4 have stored the values. So the analysis gives all runs
-digests under one key of its own, which it never stores.
-
-The rows of one rank's file as data frames. `gala_mpi.runs.reader` reads and checks them.
+Each run keys the digests of its --env-kwargs and conditions differently, and runs before schema 4 have stored the
+values. So that runs can be compared while no output shows a value, all get digests under one key, which is never
+stored.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ def _by_file(first: pd.DataFrame, *more: pd.DataFrame) -> dict[tuple[int, int], 
 
 
 def _start(segment: Segment, rank: int) -> Count:
-    return Count(*(float(getattr(segment.begins[rank], name)) for name in Count._fields))
+    return Count(*(float(getattr(segment.headers[rank].begin, name)) for name in Count._fields))
 
 
 def _follows(earlier: Count, later: Count) -> bool:

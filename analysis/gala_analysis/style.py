@@ -53,6 +53,7 @@ def drawing(
         rows: The rows of panels.
         columns: The columns of panels.
         size: The width and height in inches.
+        **how: Further arguments of `Figure.subplots`.
     """
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=size, layout="constrained")

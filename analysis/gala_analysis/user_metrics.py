@@ -108,9 +108,9 @@ def _interval_means(run: Run) -> Iterator[pd.DataFrame]:
         yield summed.div(summed["count"], axis=0).reset_index()
 
 
-def by_metric(found: pd.DataFrame) -> dict[tuple[str, str], pd.DataFrame]:
+def by_metric(metrics: pd.DataFrame) -> dict[tuple[str, str], pd.DataFrame]:
     """Group the points by table and name."""
-    return dict(iter(found.groupby(["table", "name"], sort=False)))
+    return dict(iter(metrics.groupby(["table", "name"], sort=False)))
 
 
 def draw(runs: list[tuple[str, pd.DataFrame]], along: str, unit: float, label: str, *, window: int, path: Path) -> None:

@@ -1,14 +1,9 @@
-"""Checkpoints: what a rank needs to resume, in one safetensors file, and the folder that a rank keeps them in.
+"""Checkpoints: what a rank needs to resume, in one safetensors file; the folder that it keeps them in; and when it
+writes.
 
-A name stands for a whole file, whenever a rank is killed. Tensors go by name. CheckpointMetadata are JSON in the file's metadata,
-and a digest there covers both. Nothing that is read is ever executed: no pickle, and a file that is not what it should
-be raises CheckpointError.
-
-The reading of checkpoints that earlier releases stored. Stored files are never rewritten.
-
-`gala_mpi.settings.upgrade` converts their settings.
-
-When each rank writes its checkpoints: as often as is cheap, and one after the other, not all at once.
+A file has its name only once it is whole, whenever a rank is killed. Tensors go by name. All else is JSON in the file's
+metadata, and a digest there covers both. Nothing that is read is ever executed, and a file that is not what it should
+be raises CheckpointError. Checkpoints of earlier releases are converted as they are read, and never rewritten.
 """
 
 from __future__ import annotations

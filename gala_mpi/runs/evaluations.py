@@ -1,8 +1,7 @@
-"""The file conditions.json of a run: its latest evaluation in all operating conditions, in the form of stress.json.
+"""The results that `eval` stores in a run's folder, for the report and for the choice of the run's policy.
 
-The file baselines.json of a run: how its policy did against baselines. `eval` writes it, the report reads it.
-
-The file stress.json of a run: its latest stress test. `eval --stress` writes it, the report reads it.
+baselines.json has comparisons with baselines, stress.json the latest stress test, and conditions.json the latest
+evaluation in all operating conditions. The names in them are only ever shown: nothing is imported or run.
 """
 
 from __future__ import annotations

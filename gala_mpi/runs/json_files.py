@@ -1,16 +1,7 @@
-"""The file warnings/eval.json of a run: what evaluations have warned of since it last trained.
+"""The small JSON files of a run: its spaces, signals, base controller, prediction, ending and warnings.
 
-The file spaces.json of a run: the environment's spaces, and what the policy assumes of their layout.
-
-The file signals.json of a run: the names and units of its observations and actions, and its control period.
-
-The file controller.json of a run: digests of the base controller that it last trained with.
-
-The file prediction.json of a run: real steps, and what a learner's model had predicted of them.
-
-The file fall.json of a run: whether its last episodes were clearly worse than earlier ones.
-
-The files warnings/segment-S-rank-R.json of a run: what a rank warned of while it had no open file of metrics.
+Each has a schema and a `JsonFile`. The names in them are only ever shown or compared: nothing is imported or run. A
+rank stores a warning here if it has no open file of metrics.
 """
 
 from __future__ import annotations
@@ -236,11 +227,11 @@ def read_ending(run: Path, run_id: str) -> Ending | None:
 
 
 FOLDER = "warnings"
-FILE_NAME = re.compile(r"segment-(\d{1,9})-rank-(\d{5,9})\.json")
+LATE_WARNINGS_NAME = re.compile(r"segment-(\d{1,9})-rank-(\d{5,9})\.json")
 MOST = 100
 
 
-def without_surrogates(texts: Sequence[str]) -> list[str]:
+def _without_surrogates(texts: Sequence[str]) -> list[str]:
     """Replace lone surrogates, as in the name of a file, which could not be printed."""
     return [text.encode(errors="replace").decode() for text in texts]
 
@@ -249,10 +240,10 @@ class _Warnings(msgspec.Struct):
     warnings: list[str]
 
     def __post_init__(self) -> None:
-        self.warnings = without_surrogates(self.warnings[:MOST])
+        self.warnings = _without_surrogates(self.warnings[:MOST])
 
 
-def _rank_file(name: str) -> JsonFile[_Warnings]:
+def _late_warnings_file(name: str) -> JsonFile[_Warnings]:
     return JsonFile(f"{FOLDER}/{name}", _Warnings, format=1)
 
 
@@ -266,16 +257,16 @@ def write_late_warnings(run: Path, segment: int, rank: int, texts: Sequence[str]
         texts: Its warnings, the oldest first.
     """
     (run / FOLDER).mkdir(exist_ok=True)
-    _rank_file(f"segment-{segment}-rank-{rank:05d}.json").write(run, _Warnings(list(texts)))
+    _late_warnings_file(f"segment-{segment}-rank-{rank:05d}.json").write(run, _Warnings(list(texts)))
 
 
 def read_late_warnings(run: Path, warn: Callable[[str], None]) -> Iterator[tuple[int, int, str]]:
     """Yield the segment, the rank and the text of each warning. A file that cannot be read is named by `warn`."""
     for path in sorted((run / FOLDER).glob("*.json")):
-        if not (name := FILE_NAME.fullmatch(path.name)):
+        if not (name := LATE_WARNINGS_NAME.fullmatch(path.name)):
             continue
         try:
-            stored = _rank_file(path.name).read(run)
+            stored = _late_warnings_file(path.name).read(run)
         except (OSError, ValueError) as error:
             warn(f"{path}: cannot be read ({first_line(error)})")
             continue
@@ -291,7 +282,7 @@ class _EvalWarnings(msgspec.Struct):
     warnings: list[str]
 
     def __post_init__(self) -> None:
-        self.warnings = without_surrogates(self.warnings[-MOST:])
+        self.warnings = _without_surrogates(self.warnings[-MOST:])
 
 
 _EVAL_WARNINGS = JsonFile(EVAL_WARNINGS_FILE, _EvalWarnings, format=1)

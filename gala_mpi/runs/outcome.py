@@ -1,10 +1,6 @@
-"""How a start of a run has ended and how many of its steps count, by its lease, checkpoints and metrics.
+"""How a start of a run has ended, and how many of its steps count, by its lease, checkpoints, metrics and transitions.
 
-The steps that are stored and count, for an algorithm that learns from a replay.
-
-Such a run loses no step whose transition is on disk, however old its checkpoints are. Each step then counts towards the
-budget, and so do the episodes, updates and training time that the metrics record up to it. A resume, `status`, `watch`
-and a dry run all count by this module.
+A resume, a dry run, `status` and `watch` all count steps by this module, so that their figures agree.
 """
 
 from __future__ import annotations

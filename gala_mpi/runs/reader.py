@@ -1,18 +1,12 @@
 """The reader of a rank's HDF5 file, which may still be written, be damaged, or be made by a stranger.
 
-Nothing is read but from the file itself, no more than it can hold, and never for ever. `watch` and the analysis both
-read through it. With `segments`, which finds a run's files, it needs only h5py and NumPy.
+Nothing is read but from the file itself, no more than it can hold, and never for ever. HDF5 needs help with the last:
 
-A check of HDF5's global heaps, which hold text attributes, before the library parses them.
-
-They are the only metadata of a rank's file without a checksum. HDF5 walks a heap by the sizes of its objects, and
-loops forever, holding the GIL, if damage makes a step zero bytes long. Standard library only.
-
-An HDF5 file that is being written, or whose writer was killed, for a reader that never waits.
-
-In HDF5's own mode for such files (SWMR) a reader that meets a damaged part reads it again and again, without an end. So
-HDF5 is shown the file as if it had just been closed: its first bytes say that nobody writes, and how long it is. A part
-that is half written is an error at once.
+- In its own mode for growing files (SWMR), it reads a damaged part again and again. So it is shown the file as if that
+had just been closed: the first bytes say that nobody writes, and how long it is. A half-written part is then an error
+at once.
+- Global heaps, which hold text attributes, are the only metadata without a checksum. HDF5 walks one by the sizes of its
+objects, and loops forever, holding the GIL, if damage makes a step zero bytes long. So each is checked first.
 """
 
 from __future__ import annotations
@@ -45,40 +39,40 @@ from gala_mpi.validation import convert
 # Version 1, the only one.
 HEAP_SIGNATURE = b"GCOL\x01"
 # Of an object: index, 6 unused bytes, size. The heap's own header has its size in the same place.
-HEADER = struct.Struct("<H6xQ")
+HEAP_OBJECT = struct.Struct("<H6xQ")
 FREE_SPACE = 0
 ALIGNMENT = 8
-LARGEST_BYTES = 2**26
+LARGEST_HEAP_BYTES = 2**26
 
 
 def check_heap(handle: int, at: int, read: bytes | memoryview) -> None:
     """Raise ValueError if `read`, the bytes at offset `at` of the open file `handle`, begin a damaged global heap."""
-    if len(read) < HEADER.size or bytes(read[: len(HEAP_SIGNATURE)]) != HEAP_SIGNATURE:
+    if len(read) < HEAP_OBJECT.size or bytes(read[: len(HEAP_SIGNATURE)]) != HEAP_SIGNATURE:
         return
-    size = HEADER.unpack_from(read)[1]
-    heap = os.pread(handle, min(size, LARGEST_BYTES), at)
-    if size < HEADER.size or len(heap) < size or not _walkable(heap):
+    size = HEAP_OBJECT.unpack_from(read)[1]
+    heap = os.pread(handle, min(size, LARGEST_HEAP_BYTES), at)
+    if size < HEAP_OBJECT.size or len(heap) < size or not _walkable(heap):
         raise ValueError(f"its text attributes at byte {at:,} are damaged")
 
 
 def _walkable(heap: bytes) -> bool:
-    place = HEADER.size
-    while place + HEADER.size <= len(heap):
-        index, size = HEADER.unpack_from(heap, place)
+    place = HEAP_OBJECT.size
+    while place + HEAP_OBJECT.size <= len(heap):
+        index, size = HEAP_OBJECT.unpack_from(heap, place)
         # The size of the free space includes its header.
-        step = size if index == FREE_SPACE else HEADER.size + size + -size % ALIGNMENT
-        if step < HEADER.size:
+        step = size if index == FREE_SPACE else HEAP_OBJECT.size + size + -size % ALIGNMENT
+        if step < HEAP_OBJECT.size:
             return False
         place += step
     return place <= len(heap)
 
 
 # The superblock, of version 3: where it says who has the file open, where the file ends, and its own checksum.
-SIGNATURE = b"\x89HDF\r\n\x1a\n"
-VERSION = 3
-LENGTH = 48
+FILE_SIGNATURE = b"\x89HDF\r\n\x1a\n"
+SUPERBLOCK_VERSION = 3
+SUPERBLOCK_BYTES = 48
 OPEN_FOR = 11
-END = slice(28, 36)
+END_OF_FILE = slice(28, 36)
 CHECKSUM = slice(44, 48)
 MASK = 0xFFFFFFFF
 
@@ -99,11 +93,16 @@ def growing_file(path: Path, *, cut: bool = False) -> Iterator[tuple[h5py.File, 
 def left_open(path: Path) -> bool:
     """Return whether a file is being written, or its writer was killed."""
     with path.open("rb") as file:
-        return _has_a_writer(file.read(LENGTH))
+        return _has_a_writer(file.read(SUPERBLOCK_BYTES))
 
 
 def _has_a_writer(head: bytes | bytearray) -> bool:
-    return len(head) == LENGTH and head[:8] == SIGNATURE and head[8] == VERSION and head[OPEN_FOR] != 0
+    return (
+        len(head) == SUPERBLOCK_BYTES
+        and head[:8] == FILE_SIGNATURE
+        and head[8] == SUPERBLOCK_VERSION
+        and head[OPEN_FOR] != 0
+    )
 
 
 class _AsIfClosed(io.FileIO):
@@ -111,11 +110,13 @@ class _AsIfClosed(io.FileIO):
 
     def __init__(self, path: Path, cut: bool = False) -> None:
         super().__init__(path)
-        head = bytearray(self.read(LENGTH))
+        head = bytearray(self.read(SUPERBLOCK_BYTES))
         self.left_open = _has_a_writer(head)
-        if self.left_open or (cut and len(head) == LENGTH and head[:9] == SIGNATURE + bytes([VERSION])):
+        if self.left_open or (
+            cut and len(head) == SUPERBLOCK_BYTES and head[:9] == FILE_SIGNATURE + bytes([SUPERBLOCK_VERSION])
+        ):
             head[OPEN_FOR] = 0
-            head[END] = os.fstat(self.fileno()).st_size.to_bytes(8, "little")
+            head[END_OF_FILE] = os.fstat(self.fileno()).st_size.to_bytes(8, "little")
             head[CHECKSUM] = checksum(head[: CHECKSUM.start]).to_bytes(4, "little")
         self._head = bytes(head)
 
@@ -123,7 +124,7 @@ class _AsIfClosed(io.FileIO):
         """Read from the current place."""
         at = self.tell()
         count = super().readinto(buffer) or 0
-        if at < LENGTH:
+        if at < SUPERBLOCK_BYTES:
             known = self._head[at : at + count]
             buffer[: len(known)] = known
         check_heap(self.fileno(), at, memoryview(buffer)[:count])
@@ -153,15 +154,15 @@ def _rotated(word: int, bits: int) -> int:
 
 T = TypeVar("T")
 Rows = npt.NDArray[Any]
-# What is half written in one moment is whole in another: so often is it read, so far apart.
+# What is half written in one moment is whole in another: so a growing file is read several times.
 TRIES = 5
 APART_S = 0.1
 TYPES = {table.name: table.dtype(sketch_dimension=1) for table in TABLES}
 # What h5py raises depends on what is wrong with the file.
 UNREADABLE = (OSError, LookupError, ValueError, TypeError, RuntimeError, AttributeError, ArithmeticError)
 LONGEST_S = 1e10
-Counter = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-Seconds = Annotated[float, msgspec.Meta(ge=0, lt=2**63)]
+StoredCount = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+StoredSeconds = Annotated[float, msgspec.Meta(ge=0, lt=2**63)]
 
 
 class RunError(Exception):
@@ -187,11 +188,11 @@ class Begin(msgspec.Struct, frozen=True):
         times_s: For each rank that continued a rollout, when it wrote that checkpoint.
     """
 
-    time_s: Seconds
-    agent_steps: Counter
-    updates: list[Counter]
-    update: Counter = 0
-    times_s: list[Seconds] = []
+    time_s: StoredSeconds
+    agent_steps: StoredCount
+    updates: list[StoredCount]
+    update: StoredCount = 0
+    times_s: list[StoredSeconds] = []
 
 
 @dataclass(frozen=True)

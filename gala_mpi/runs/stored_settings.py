@@ -1,9 +1,8 @@
-"""Keeps the values of --env-kwargs and of conditions, which may be passwords, out of a run's other files.
+"""The settings that a run's files store: which of them make returns comparable, and which are private.
 
-Only a run's configuration files hold them. Elsewhere `token=abc` becomes `token=<hidden DIGEST>`. Equal values have
-equal digests within a run. Digests are keyed by the run's file digest.key, so without it no guess can be tested.
-
-Which stored settings must be equal for two returns to be comparable.
+The values of --env-kwargs and of conditions may be passwords, so only a run's configuration files hold them. Elsewhere
+`token=abc` becomes `token=<hidden DIGEST>`. Equal values have equal digests within a run. Digests are keyed by the
+run's file digest.key, so without it no guess can be tested.
 """
 
 from __future__ import annotations

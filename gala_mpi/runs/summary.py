@@ -1,8 +1,7 @@
-"""A rank's latest state, from the last rows of its metrics. Reading it takes as long for a long run as for a short one.
+"""What a run's metrics say: its starts, and each rank's latest state. `status`, `watch`, the analysis and a resume ask
+here.
 
-`status`, `watch`, the report and a resume all ask this summary.
-
-The starts of a run, found by the files of metrics in its folder.
+A rank's summary comes from the last rows of its tables, so it takes as long for a long run as for a short one.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 import h5py
 import numpy as np
@@ -26,7 +24,6 @@ from gala_mpi.runs.checkpoint import LARGEST_COUNT
 from gala_mpi.runs.lease import LEASE_FILE
 from gala_mpi.runs.reader import (
     TRIES,
-    Begin,
     DamagedError,
     Header,
     NewerRunError,
@@ -46,37 +43,30 @@ NAMED = 20
 
 
 @dataclass(frozen=True)
-class Segment:
-    """One start of a run.
+class Segment(Header):
+    """One start of a run, with the header of its lowest rank.
 
     Attributes:
         number: It counts the run's starts from 0.
-        run_id: As in the header of its lowest rank.
-        env_id: Likewise.
-        size: Likewise.
-        config: Likewise.
-        resumed: What that rank resumed from; None in the first segment.
         files: The readable files of metrics, by rank.
-        begins: What each of those ranks counts from.
-        nodes: The name of each of those ranks' node; empty if its file lacks that.
+        headers: The header of each of those files.
         damaged: The ranks whose files cannot be read.
     """
 
     number: int
-    run_id: str
-    env_id: str
-    size: int
-    config: dict[str, Any]
-    resumed: Begin | None
     files: dict[int, Path]
-    begins: dict[int, Begin]
-    nodes: dict[int, str]
-    damaged: frozenset[int] = frozenset()
+    headers: dict[int, Header]
+    damaged: frozenset[int]
+
+    @property
+    def nodes(self) -> dict[int, str]:
+        """The name of each rank's node; empty if its file lacks that."""
+        return {rank: header.node for rank, header in self.headers.items()}
 
     @property
     def begin_s(self) -> float:
         """The training time at which it began."""
-        return self.resumed.time_s if self.resumed else 0.0
+        return self.begin.time_s
 
     def resumed_update(self, rank: int) -> int | None:
         """Return the update of its own that a rank resumed from, after which its rows of earlier segments are void.
@@ -93,7 +83,7 @@ class Segment:
 
     def saved_s(self, rank: int) -> float:
         """Return when a rank wrote the checkpoint that it resumed from, if it continued a rollout from it; else 0."""
-        times_s = self.resumed.times_s if self.resumed else []
+        times_s = self.begin.times_s
         return times_s[rank] if rank < len(times_s) else 0.0
 
 
@@ -114,7 +104,10 @@ def read_segments(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
                 damaged.append(error)
         if not headers:
             continue
-        segments.append(_segment(number, files, headers))
+        readable = {rank: files[rank] for rank in headers}
+        unreadable = frozenset(files.keys() - headers.keys())
+        first = vars(headers[min(headers)])
+        segments.append(Segment(**first, number=number, files=readable, headers=headers, damaged=unreadable))
         run_id = segments[0].run_id
         for rank, header in headers.items():
             if header.run_id != run_id:
@@ -127,22 +120,6 @@ def read_segments(folder: Path, warn: Callable[[str], None]) -> list[Segment]:
     for error_of_file in damaged[:NAMED]:
         warn(str(error_of_file))
     return segments
-
-
-def _segment(number: int, files: dict[int, Path], headers: dict[int, Header]) -> Segment:
-    first = headers[min(headers)]
-    return Segment(
-        number=number,
-        run_id=first.run_id,
-        env_id=first.env_id,
-        size=first.size,
-        config=first.config,
-        resumed=first.resumed,
-        files={rank: files[rank] for rank in headers},
-        begins={rank: header.begin for rank, header in headers.items()},
-        nodes={rank: header.node for rank, header in headers.items()},
-        damaged=frozenset(files.keys() - headers.keys()),
-    )
 
 
 def _refuse_newer_run(folder: Path) -> None:

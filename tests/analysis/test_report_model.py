@@ -73,4 +73,4 @@ def test_the_stored_prediction_is_drawn_with_its_name_and_unit(plain, tmp_path):
 )
 def test_a_damaged_or_foreign_prediction_is_not_drawn(plain, tmp_path, changes, words):
     found = with_prediction(plain, tmp_path, **changes)
-    assert found.prediction is None and words in found.prediction_fault
+    assert found.prediction is None and words in found.prediction_error

@@ -43,8 +43,8 @@ def current(findings: Findings) -> list[Comparison]:
 
 def beats(findings: Findings) -> Verdict:
     """Judge whether the policy's mean return is above that of each baseline, with 95 % confidence."""
-    if findings.comparisons_fault:
-        return Verdict("unknown", "The comparison cannot be read", findings.comparisons_fault)
+    if findings.comparisons_error:
+        return Verdict("unknown", "The comparison cannot be read", findings.comparisons_error)
     if not (valid := current(findings)):
         why = (
             f"The last one does not count: {flaw(findings, findings.comparisons[-1])}. " if findings.comparisons else ""
@@ -83,7 +83,7 @@ def warnings(findings: Findings) -> list[str]:
 
 def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
     """Return the question on baselines, if some run was compared with any."""
-    compared = any(findings.comparisons or findings.comparisons_fault for findings in all_findings)
+    compared = any(findings.comparisons or findings.comparisons_error for findings in all_findings)
     return [("learning", "Does it beat the baselines?", beats)] if compared else []
 
 

@@ -15,7 +15,7 @@ def holds(findings: Findings) -> Verdict:
     """Judge whether the policy stays ahead of its baselines in all conditions."""
     test = findings.condition_test
     if test is None:
-        return Verdict("unknown", "No conditions were evaluated", f"{findings.condition_fault} {AGAIN}".strip())
+        return Verdict("unknown", "No conditions were evaluated", f"{findings.condition_error} {AGAIN}".strip())
     if why := findings.mismatch(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current evaluation", f"The last one does not count: {why}. {AGAIN}")
     worst = test.worst_line()
@@ -34,5 +34,5 @@ def holds(findings: Findings) -> Verdict:
 
 def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
     """Return the question on conditions, if some run was evaluated in several."""
-    is_tested = any(findings.condition_test or findings.condition_fault for findings in all_findings)
+    is_tested = any(findings.condition_test or findings.condition_error for findings in all_findings)
     return [("learning", "Does it hold in every operating condition?", holds)] if is_tested else []

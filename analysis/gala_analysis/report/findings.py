@@ -10,10 +10,11 @@ import itertools
 import math
 import numbers
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, TypeVar
 
 import numpy as np
 import pandas as pd
@@ -30,7 +31,6 @@ from gala_mpi.runs.evaluations import (
     Comparison,
     ConditionTest,
     StressTest,
-    T,
     checkpoints_mark,
     read_comparisons,
     read_test,
@@ -40,6 +40,8 @@ from gala_mpi.runs.lease import End, LeaseError, Pulse
 from gala_mpi.runs.outcome import Outcome
 from gala_mpi.runs.reader import RunError, left_open, read_metrics_file
 from gala_mpi.runs.stored_settings import OF_ATARI
+
+T = TypeVar("T")
 
 WHEN = ("time_s", "update")
 INTERVALS = 120
@@ -101,20 +103,20 @@ class Findings:
     """`learning_curves.metric_curves`, by table and name."""
     comparisons: Sequence[Comparison] = ()
     """With baselines, as `gala-mpi eval` has stored them."""
-    comparisons_fault: str = ""
+    comparisons_error: str = ""
     """Why they cannot be read, if so."""
     checkpoints: str = ""
     """The run's `checkpoints_mark` now."""
     stress_test: StressTest | None = None
     """As `gala-mpi eval --stress` has stored it."""
-    stress_fault: str = ""
+    stress_error: str = ""
     condition_test: ConditionTest | None = None
     """As `gala-mpi eval` has stored it, if the run has several operating conditions."""
-    condition_fault: str = ""
+    condition_error: str = ""
     """Why it cannot be read, if so."""
     prediction: StoredPrediction | None = None
     """The last that a learner's model has made of unseen steps."""
-    prediction_fault: str = ""
+    prediction_error: str = ""
     """Why that cannot be read, if so."""
     choice: Choice | None = None
     """The run's policy, which `eval`, `export` and `load_policy` use; None without a checkpoint."""
@@ -195,15 +197,10 @@ def find(run: Run, name: str, group: str = "") -> Findings:
     learned = signals(run)
     speed = throughput.intervals(run, INTERVALS, name)
     distances = consensus.distances(run)
-    try:
-        comparisons = read_comparisons(run.folder, run.run_id)
-        fault = ""
-    except (OSError, ValueError) as error:
-        comparisons = []
-        fault = f"{COMPARISONS_FILE}: {first_line(error)}."
-    stress_test, stress_fault = _stored_test(StressTest, run)
-    condition_test, condition_fault = _stored_test(ConditionTest, run)
-    prediction, prediction_fault = _prediction(run)
+    comparisons, comparisons_error = _read_stored(run, COMPARISONS_FILE, read_comparisons)
+    stress_test, stress_error = _read_stored(run, StressTest.file, partial(read_test, StressTest))
+    condition_test, condition_error = _read_stored(run, ConditionTest.file, partial(read_test, ConditionTest))
+    prediction, prediction_error = _read_stored(run, PREDICTION_FILE, read_prediction)
     return Findings(
         name=name,
         group=group,
@@ -224,15 +221,15 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         events=events,
         alive=alive,
         metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
-        comparisons=comparisons,
-        comparisons_fault=fault,
+        comparisons=comparisons or (),
+        comparisons_error=comparisons_error,
         checkpoints=checkpoints_mark(run.folder) if comparisons or stress_test or condition_test else "",
         stress_test=stress_test,
-        stress_fault=stress_fault,
+        stress_error=stress_error,
         condition_test=condition_test,
-        condition_fault=condition_fault,
+        condition_error=condition_error,
         prediction=prediction,
-        prediction_fault=prediction_fault,
+        prediction_error=prediction_error,
         choice=_choice(run),
     )
 
@@ -245,19 +242,12 @@ def _choice(run: Run) -> Choice | None:
         return None
 
 
-def _stored_test(kind: type[T], run: Run) -> tuple[T | None, str]:
-    """Read the run's test of this kind, or else say why its file cannot be read."""
+def _read_stored(run: Run, name: str, read: Callable[[Path, str], T]) -> tuple[T | None, str]:
+    """Read one of the run's JSON files, or else say why it cannot be read."""
     try:
-        return read_test(kind, run.folder, run.run_id), ""
+        return read(run.folder, run.run_id), ""
     except (OSError, ValueError) as error:
-        return None, f"{kind.file}: {first_line(error)}."
-
-
-def _prediction(run: Run) -> tuple[StoredPrediction | None, str]:
-    try:
-        return read_prediction(run.folder, run.run_id), ""
-    except (OSError, ValueError) as error:
-        return None, f"{PREDICTION_FILE}: {first_line(error)}."
+        return None, f"{name}: {first_line(error)}."
 
 
 def signals(run: Run) -> dict[str, dict[str, pd.DataFrame]]:

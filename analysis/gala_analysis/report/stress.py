@@ -26,7 +26,7 @@ def withstands(findings: Findings) -> Verdict:
     """Judge whether the policy stays ahead of its baselines under all disturbances."""
     test = findings.stress_test
     if test is None:
-        return Verdict("unknown", "There is no stress test", f"{findings.stress_fault} {AGAIN}".strip())
+        return Verdict("unknown", "There is no stress test", f"{findings.stress_error} {AGAIN}".strip())
     if why := findings.mismatch(test.changes, test.checkpoints, test.players[0]):
         return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
     if failures := test.failures():
@@ -42,7 +42,7 @@ def withstands(findings: Findings) -> Verdict:
 
 def questions(all_findings: Sequence[Findings]) -> list[tuple[str, str, Callable[[Findings], Verdict]]]:
     """Return the question on stress, if some run was tested."""
-    is_tested = any(findings.stress_test or findings.stress_fault for findings in all_findings)
+    is_tested = any(findings.stress_test or findings.stress_error for findings in all_findings)
     return [("learning", "Does it withstand disturbances?", withstands)] if is_tested else []
 
 
@@ -58,13 +58,13 @@ def table(test: StressTest) -> list[list[str]]:
 def figure(test: StressTest) -> Figure:
     """Plot each controller's mean return as a dot, in each row that was evaluated."""
     evaluated = [one for one in test.conditions if one.returns]
-    by_player = list(zip(*(one.returns for one in evaluated), strict=True))
+    by_controller = list(zip(*(one.returns for one in evaluated), strict=True))
     series = [
         {"name": name, "x": numbers(returns), "colour": f"c{number % COLOURS}"}
-        for number, (name, returns) in enumerate(zip(test.players, by_player, strict=True))
+        for number, (name, returns) in enumerate(zip(test.players, by_controller, strict=True))
     ]
-    least = min(map(min, by_player))
-    most = max(map(max, by_player))
+    least = min(map(min, by_controller))
+    most = max(map(max, by_controller))
     margin = 0.03 * (most - least) or 1.0
     return {
         "kind": "dots",

@@ -1,7 +1,4 @@
-"""The command `gala-mpi watch`: waits for a run to begin, and then shows it on a terminal or prints lines.
-
-Asks the machine's scheduler whether a job is still to begin.
-"""
+"""The command `gala-mpi watch`: waits for a run to begin, and then shows it on a terminal or prints lines."""
 
 from __future__ import annotations
 

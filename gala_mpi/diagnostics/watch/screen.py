@@ -1,7 +1,4 @@
-"""A run on a terminal: curves, a table of its ranks, and what has happened. With Textual.
-
-Curves and bars of characters, for a terminal.
-"""
+"""A run on a terminal, drawn with Textual: curves, a table of its ranks, and its events."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""What is shown of a run: made by `observer`, drawn by `screen`, `lines` and nobody else.
-
-A number over the whole run, in few points, however long it lasts.
-
-A run in plain text: a line of how it stands, and a table of its ranks.
-"""
+"""What `watch` shows of a run, and its form in plain text. `observer` makes it, and `screen` draws it."""
 
 from __future__ import annotations
 
@@ -22,7 +17,9 @@ MOST_POINTS = 2048
 
 
 class CurvePoints:
-    """Points (time_s, value) in any order. Of more than MOST_POINTS some are forgotten, of all times alike."""
+    """A number over the whole run, as points (time_s, value). Beyond MOST_POINTS they are thinned, of all
+    times alike.
+    """
 
     def __init__(self) -> None:
         self._points: list[tuple[float, float]] = []

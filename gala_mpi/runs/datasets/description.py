@@ -1,7 +1,6 @@
-"""Which environment stored transitions came from, and how it differs from another. It imports no module that
-they name.
+"""The spaces and the environment that stored transitions came from, and whether they fit another environment.
 
-Whether stored transitions fit an environment, and their rows in its layout.
+No module that a file names is ever imported.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Reads Minari datasets with the package of that name, which the extra `minari` installs.
-
-Converts between flat rows and the nested arrays and keys of a Minari dataset.
-"""
+"""Reads Minari datasets, and converts between their nested arrays and flat rows. Reading needs the extra `minari`."""
 
 from __future__ import annotations
 

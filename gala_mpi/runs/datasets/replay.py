@@ -1,8 +1,7 @@
-"""Reads transitions for a replay: all of them, or as many as it has room for. It runs no code that they name.
+"""Records transitions, and loads them for a replay: all of them, or as many as it has room for.
 
-Connects simulators to a file of transitions.
-
-Makes the windows of --history for transitions that were stored without them, or with others.
+Transitions that were stored without the windows of --history, or with others, get them anew. No code that a file names
+is ever run.
 """
 
 from __future__ import annotations
