@@ -169,14 +169,14 @@ def _with_windows(rows: Array, ages: Array, spaces: Spaces, history: History) ->
     # All rows run through the steps before them side by side. Earlier ones leave no trace in a window.
     for back in range(max(history.layout.changes, history.layout.actions), 0, -1):
         earlier = np.roll(rows, back)
-        states = history.after(history.shown(states, earlier["observation"]), earlier["action"])
+        states = history.after(history.observe(states, earlier["observation"]), earlier["action"])
         states[ages < back] = 0
-    windows = history.shown(states, rows["observation"])
+    windows = history.observe(states, rows["observation"])
     windowed = np.zeros(len(rows), spaces.row)
     for name in set(spaces.row.names or ()) - {"observation", "next_observation"}:
         windowed[name] = rows[name]
     windowed["observation"] = windows
-    windowed["next_observation"] = history.shown(history.after(windows, rows["action"]), rows["next_observation"])
+    windowed["next_observation"] = history.observe(history.after(windows, rows["action"]), rows["next_observation"])
     return windowed
 
 
