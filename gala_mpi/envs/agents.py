@@ -1,9 +1,7 @@
-"""Environments of PettingZoo's parallel API, whose agents share a policy: their names, and their steps.
+"""Simulators with several agents that share a policy, and those of PettingZoo's parallel API among them.
 
-They have no line in the registry, because only the object that a factory or a wrapper returns shows that it is one.
-PettingZoo itself is imported by the user's environment alone.
-
-What a simulator of several agents that share a policy offers to its vector environment.
+PettingZoo has no line in the registry of kinds, because only the object that a factory or a wrapper returns shows that
+it is one of its environments. PettingZoo itself is imported by the user's environment alone.
 """
 
 from __future__ import annotations
@@ -40,11 +38,11 @@ class MultiAgentEnv(gymnasium.Env[Any, Any]):
     present: list[int]
 
     def reset_agents(self, seed: int | None) -> dict[int, tuple[Any, Any]]:
-        """Begin an episode; returns the observation and the info of each agent that is present."""
+        """Begin an episode, and return the observation and the info of each agent that is present."""
         raise NotImplementedError
 
     def step_agents(self, actions: Array) -> dict[int, tuple[Any, float, bool, bool, Any]]:
-        """Take the `actions` (A, ...) of those present; returns what `step` would, for each agent that is concerned."""
+        """Take the `actions` (A, ...) of those present, and return what `step` would for each agent concerned."""
         raise NotImplementedError
 
     def render(self) -> Any:

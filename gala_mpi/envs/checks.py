@@ -1,13 +1,10 @@
-"""Observations at random, for checks that must spend no step of the real simulators.
+"""The warnings that the first resets, steps and episodes of a rank's simulators give, each at most once.
 
-Warnings about environments that would train, but badly. What ends a run is in `envs.finite`.
+One kind concerns a small signal on a large offset, such as millipascals on 101325 Pa. Normalisation subtracts the mean
+in float64, so such a signal survives in a Box of float64. Anywhere else it is rounded to float32 first. Both ways of
+losing it are judged by the ranges of the first observations.
 
-Warnings on a small signal on a large offset, such as millipascals on 101325 Pa, that the policy cannot see.
-
-Normalisation subtracts the mean in float64, so such a signal survives in a Box of float64. Anywhere else it is rounded
-to float32 first. Both ways of losing it are judged once, by the ranges of the first observations.
-
-Warnings that the first resets, steps and episodes of a rank's simulators give. Each is given at most once.
+`RandomEnv` serves checks that must spend no step of the real simulators.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
-"""The identity of a simulator: its index in the job, its seed and its working folder.
+"""What a simulator is given when it is made: its index in the job, its seed and its working folder.
 
-Where a plant is in a trial that runs while its simulator is made, so that a crash or a hang can be located.
-
-A worker writes `CURRENT`, which lies in memory that it shares with its rank. The rank only reads it, and quotes the
-place only once the worker has ended or is late.
-
-The global generators of `random`, NumPy and torch, which environments often use instead of their own.
+Environments often use the global generators of `random`, NumPy and torch instead of their own, so those are seeded here
+too.
 """
 
 from __future__ import annotations
@@ -172,7 +168,11 @@ def hang_limit_s(slowest_s: float) -> float:
 
 
 class TrialProgress(ctypes.Structure):
-    """The call of the plant that is under way, if any, and what the earlier ones have taken."""
+    """Where a plant is in a trial that runs while its simulator is made, so that a crash or a hang can be located.
+
+    A worker writes `TRIAL_PROGRESS`, which lies in memory that it shares with its rank. The rank only reads it, and
+    quotes the place only once the worker has ended or is late.
+    """
 
     _fields_ = (("slowest_s", ctypes.c_double), ("has_stepped", ctypes.c_bool), ("place", ctypes.c_char * PLACE_BYTES))
 
@@ -181,25 +181,25 @@ class TrialProgress(ctypes.Structure):
         return bool(self.place and self.has_stepped and waited_s > hang_limit_s(self.slowest_s))
 
     def locate(self, reason: str) -> str:
-        """Add the place of the call to the description of a fault."""
+        """Add the place of the call to the `reason` of an error."""
         return f"{reason}, {self.place.decode(errors='replace')}" if self.place else reason
 
 
-CURRENT = TrialProgress()
+TRIAL_PROGRESS = TrialProgress()
 
 
 @contextlib.contextmanager
 def trial_call(place: str, *, is_step: bool = False) -> Iterator[None]:
     """Count the block as a call of a simulator, which has --simulator-timeout-s for itself."""
     note_progress()
-    CURRENT.place = place.encode()[:PLACE_BYTES]
+    TRIAL_PROGRESS.place = place.encode()[:PLACE_BYTES]
     began_s = time.monotonic()
     try:
         yield
     finally:
-        CURRENT.place = b""
-        CURRENT.slowest_s = max(CURRENT.slowest_s, time.monotonic() - began_s)
-        CURRENT.has_stepped |= is_step
+        TRIAL_PROGRESS.place = b""
+        TRIAL_PROGRESS.slowest_s = max(TRIAL_PROGRESS.slowest_s, time.monotonic() - began_s)
+        TRIAL_PROGRESS.has_stepped |= is_step
         note_progress()
 
 

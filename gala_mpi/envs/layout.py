@@ -1,10 +1,10 @@
-"""The layout of a policy's inputs and outputs, which all ranks and all later uses of a run must share.
+"""What a run stores of its spaces: their description as JSON, and the layout of a policy's inputs and outputs.
 
-parts           names of the parts of an observation, in the order of a row
-flattened       the same of spaces that a wrapper flattens: their order can be checked, but not changed
-action_bounds   of each component, if actions are scaled by them
+All ranks and all later uses of a run must share the layout, which has these keys:
 
-Gymnasium spaces as plain JSON values and back. Unlike a pickle, reading them executes nothing.
+    parts           the names of the parts of an observation, in the order of a row
+    flattened       those of spaces that a wrapper flattens: their order can be checked, but not changed
+    action_bounds   the bounds of each component, if actions are scaled by them
 """
 
 from __future__ import annotations

@@ -1,16 +1,8 @@
-"""Making the simulators of a rank, of whatever kind: in groups, in worker processes if there are to be any.
+"""Makes the simulators of a rank, of whatever kind: in groups, and in worker processes if there are to be any.
 
-Finds out whether two simulators disturb each other, as they do through a library's global variables.
-
-Two instances are made only for this. The first repeats a few steps, without and then with the second stepping in
-between. They share state if the second changes the result by far more than repeating does. So noise, unseeded starts
-and a reset that restores too little are not taken for shared state, although they may hide it.
-
-Operating conditions in training: which simulator has which, and that all fit one policy.
-
-A simulator keeps its condition for the whole job, since another mesh or model is costly to load. The job's simulators
-take the conditions of training in turn, by their indices. Those of an evaluation all have the first one, so an
-evaluation goes through the conditions by changing its settings.
+A simulator keeps its operating condition for the whole job, since another mesh or model is costly to load. The job's
+simulators take the conditions of training in turn, by their indices. Those of an evaluation all have the first one, so
+an evaluation goes through the conditions by changing its settings.
 """
 
 from __future__ import annotations
@@ -64,9 +56,14 @@ ACTION_SIZE = 0.25
 
 
 def disturb_each_other(make: Callable[[int], RowVectorEnv]) -> bool:
-    """Try whether one simulator changes another's episode. The global random generators stay as they were.
+    """Try whether one simulator changes another's episode, as through a library's global variables.
 
-    A simulator that fails gives no evidence, and its error is left to the simulators that are made for real.
+    The first repeats a few steps, without and then with the second stepping in between. They share state if the second
+    changes the result by far more than repeating does. So noise, unseeded starts and a reset that restores too little
+    are not taken for shared state, although they may hide it.
+
+    A simulator that fails gives no evidence, and its error is left to the simulators that are made for real. The global
+    random generators stay as they were.
 
     Args:
         make: Makes simulator 0 or 1, as a vector of its own. Both are closed afterwards.
@@ -251,8 +248,10 @@ def _kept_apart(
         info = find_kind(config).describe()
         # Without workers, such a simulator steps through MPI or in a vector of its own.
         can_try = info.may_share_state and (config.workers > 0 or not info.no_worker_reason)
+        if (most := info.most_per_process) is not None and config.simulators > most:
+            config = replace(config, workers=max(config.workers, math.ceil(len(config.groups[0]) / most)))
         with contextlib.suppress(SharedStateError):
-            return build(_with_enough_workers(config, info.most_per_process), tries=isolated is None and can_try)
+            return build(config, tries=isolated is None and can_try)
     config = replace(config, workers=len(config.groups[0]))
     try:
         simulators = build(config, tries=False, verifies=isolated is None)
@@ -326,7 +325,9 @@ def _build(
                 _make_all(vectors, makers, None if kind.traits.calls_mpi else background)
         can_rebuild = isinstance(vectors[0], SerialVectorEnv | WorkerVectorEnv)
         restarts = Restarts(config.max_env_restarts if can_rebuild else 0, site, config.simulators)
-        supervisor = Supervisor(restarts, _advice(kind, restarts, site), marking, background)
+        if (advice := kind.traits.restart_advice) is None:
+            advice = "" if restarts.limit or site.evaluation else RESTART_ADVICE
+        supervisor = Supervisor(restarts, advice, marking, background)
         simulators = RankSimulators(*vectors, scale_actions=config.scale_actions, supervisor=supervisor)
     except BaseException:
         for vector in vectors:
@@ -358,13 +359,6 @@ def _try_two(make: Callable[[Group], RowVectorEnv], site: SimulatorPlacement, nu
         raise SharedStateError
 
 
-def _with_enough_workers(config: EnvironmentConfig, most: int | None) -> EnvironmentConfig:
-    """Return the settings with enough workers for no process to hold more than `most` simulators."""
-    if most is None or config.simulators <= most:
-        return config
-    return replace(config, workers=max(config.workers, math.ceil(len(config.groups[0]) / most)))
-
-
 def _split(config: EnvironmentConfig) -> EnvironmentConfig:
     """Return the settings with a group for each worker or outside program, as far as groups of equal size allow."""
     size = config.simulators // config.simulator_groups
@@ -374,7 +368,7 @@ def _split(config: EnvironmentConfig) -> EnvironmentConfig:
 
 
 def _reaped(kind: Kind, cleanup: contextlib.ExitStack) -> contextlib.AbstractContextManager[None]:
-    """Have the programs that these simulators start end with this process; returns the block to call them in."""
+    """Have the programs that these simulators start end with this process, and return the block to call them in."""
     if not (kind.config.workers or kind.config.wrapper or kind.traits.starts_programs):
         return contextlib.nullcontext()
     reaper = own_reaper()
@@ -395,13 +389,6 @@ def _make_all(
     vectors.extend(one.result() for one in futures if one.exception() is None)
     for one in futures:
         one.result()
-
-
-def _advice(kind: Kind, restarts: Restarts, site: SimulatorPlacement) -> str:
-    """Return what the error of a step says about restarts."""
-    if kind.traits.restart_advice is not None:
-        return kind.traits.restart_advice
-    return "" if restarts.limit or site.evaluation else RESTART_ADVICE
 
 
 def _vector(kind: Kind, group: Group, stream: tuple[int, ...], tries: bool) -> RowVectorEnv:

@@ -1,14 +1,8 @@
-"""The state of simulators that can be saved: those of Gymnasium's classic control, whose whole state lies open.
+"""Environments that step one after the other, as one vector environment, and the saving of their state.
 
-That is their `state`, a random stream, and the steps that a time limit has counted. Environments that keep state
-elsewhere (in a physics engine or an emulator) would be wrong with a part of it, and ALE's vector environment gives
-none out: both begin new episodes instead.
-
-N environments that step one after the other, as one vector environment that resets in the same step.
-
-Gymnasium's own one joins the infos of all simulators, and fails where their types or shapes differ; here only the
+Gymnasium's own vector joins the infos of all simulators, and fails where their types or shapes differ. Here only the
 user's metrics are read from them. What an environment gives is copied at once, as it may give the same array again and
-again, and looked at: what lacks the shape or the type that its space says is reported with the simulator's number.
+again. If it lacks the shape or the type that its space says, the error has the simulator's number.
 """
 
 from __future__ import annotations
@@ -45,7 +39,7 @@ from gala_mpi.envs.vector import (
     scalar,
     successors,
 )
-from gala_mpi.envs.wrappers import WrapperInfo, claim, release
+from gala_mpi.envs.wrappers import WrapperInfo, claim, iterate_layers, release
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
 
@@ -364,8 +358,13 @@ LARGEST_OF_PENDULUM = 1e6
 Arrays = dict[str, npt.NDArray[Any]]
 
 
-def save(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> Arrays | None:
-    """Return all state by names, or None if it cannot be saved. Simulators are numbered through."""
+def save_states(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> Arrays | None:
+    """Return the state of all simulators by names, or None if it cannot be saved. Simulators are numbered through.
+
+    Only those of Gymnasium's classic control can be saved, whose whole state lies open: their `state`, a random stream,
+    and the steps that a time limit has counted. Environments that keep state in a physics engine or an emulator would
+    continue wrongly with a part of it, and ALE's vector gives none out, so they begin new episodes instead.
+    """
     envs = _open_ones(vector_envs)
     state: Arrays = {}
     for index, env in enumerate(envs):
@@ -378,9 +377,9 @@ def save(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> Arrays | None:
     return state or None
 
 
-def restore(vector_envs: Sequence[VectorEnv[Any, Any, Any]], state: Mapping[str, npt.NDArray[Any]]) -> None:
-    """Take over what `save` gave of the same environments, after a reset. Raises ValueError if it is of others."""
-    now = save(vector_envs)
+def restore_states(vector_envs: Sequence[VectorEnv[Any, Any, Any]], state: Mapping[str, npt.NDArray[Any]]) -> None:
+    """Take over what `save_states` gave, after a reset. Raises ValueError if it is that of other environments."""
+    now = save_states(vector_envs)
     if now is None or _kinds(now) != _kinds(state):
         raise ValueError("the state is not one of these simulators")
     envs = _open_ones(vector_envs)
@@ -413,7 +412,7 @@ def _open_ones(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> list[Any]:
             return []
         envs += vector_env.envs
     # Others may have a state of their own: statistics by which observations are normalised, say.
-    if any(type(wrapper) not in PLAIN_WRAPPERS for env in envs for wrapper in _wrappers(env)):
+    if any(type(wrapper) not in PLAIN_WRAPPERS for env in envs for wrapper in list(iterate_layers(env))[:-1]):
         return []
     kinds = {env.unwrapped.np_random.bit_generator.state["bit_generator"] for env in envs}
     return envs if kinds == {"PCG64"} else []
@@ -421,13 +420,4 @@ def _open_ones(vector_envs: Sequence[VectorEnv[Any, Any, Any]]) -> list[Any]:
 
 def _time_limits(env: gymnasium.Env[Any, Any]) -> list[Any]:
     """Return the wrappers of `env` that count its steps."""
-    return [wrapper for wrapper in _wrappers(env) if isinstance(wrapper, TimeLimit)]
-
-
-def _wrappers(env: gymnasium.Env[Any, Any]) -> list[Any]:
-    """Return all wrappers of `env`, the outermost first."""
-    wrappers: list[Any] = []
-    while isinstance(env, gymnasium.Wrapper):
-        wrappers.append(env)
-        env = env.env
-    return wrappers
+    return [wrapper for wrapper in iterate_layers(env) if isinstance(wrapper, TimeLimit)]

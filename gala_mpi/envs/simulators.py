@@ -1,11 +1,8 @@
-"""Simulators that can be looked at: the first one also gives the picture that it shows to people.
+"""The simulators of a rank: one interface over its vector environments, right at the edges of episodes.
 
-The simulators of a rank: one interface over its vector environments, right at the edges of episodes.
-
-Lost lives, clipped rewards, broken steps and the statistics of whole episodes are settled here, once. The learner sees
-rows that are valid or not, terminated or truncated.
-
-The base of all that wraps a rank's simulators, such as the policy's view of them.
+`RankSimulators` settles lost lives, clipped rewards, broken steps and the statistics of whole episodes, so that the
+learner sees rows that are valid or not, terminated or truncated. A `Layer` wraps them to change what a policy sees and
+does.
 """
 
 from __future__ import annotations
@@ -17,18 +14,16 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium.vector import VectorEnv
 
-from gala_mpi.envs import serial_vector as simulator_state
 from gala_mpi.envs.checks import FirstStepChecks
 from gala_mpi.envs.instance import keeping_globals, save_globals, seed_globals
 from gala_mpi.envs.own_vector import OwnVectorEnv
+from gala_mpi.envs.serial_vector import restore_states, save_states
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, arranged, named, part_names
 from gala_mpi.envs.steps import Bools, Episode, Lives, Step, Totals, Transcriber
-from gala_mpi.envs.supervisor import Background, Restart, Restarts, Supervisor, add_advice
+from gala_mpi.envs.supervisor import Background, Restarts, Supervisor, add_advice
 from gala_mpi.envs.vector import LARGEST_REWARD, Info, LearningRules, RowVectorEnv, Stepped, flaws, surely_fit
 from gala_mpi.envs.wrappers import FIX_THE_ORDER, WrapperInfo
 from gala_mpi.user_code import SimulatorError, note_progress
-
-__all__ = ["Episode", "RankSimulators", "Simulators", "Step"]
 
 
 class Simulators(Protocol):
@@ -89,18 +84,6 @@ class Simulators(Protocol):
         """Return the rows of a group, of all N."""
         count = self.count // len(self.groups)
         return slice(group * count, (group + 1) * count)
-
-    # BEGIN OLD NAMES
-    def rest(self, paused: Bools) -> None:
-        """Old."""
-        self.pause(paused)
-
-    # END OLD NAMES
-    def take_restarts(self) -> list[Restart]:
-        """Return the restarts since the last call."""
-        events = self.restarts.events
-        self.restarts.events = []
-        return events
 
     def reset(self, seed: int) -> Array:
         """Seed the global generators, start an episode in every simulator, and return the observations (N, ...)."""
@@ -238,8 +221,8 @@ class RankSimulators(Simulators):
         return any(info.get("masks") for _, info in begun)
 
     def reset(self, seed: int) -> Array:
-        """Seed the global generators and start an episode in every simulator; returns the observations (N, ...)."""
-        self.supervisor.failed_resets.raise_error()
+        """Seed the global generators and start an episode in every simulator, and return the observations (N, ...)."""
+        self.supervisor.raise_deferred()
         seed_globals(seed)
         early = self._early_reset
         self._early_reset = None
@@ -340,7 +323,7 @@ class RankSimulators(Simulators):
         absent[:] = ~present
 
     def _cut_off(self, stepped: Stepped, broken: Sequence[int]) -> Bools:
-        """Turn the step of these simulators into a truncation without reward; returns the rows of the others."""
+        """Turn the step of these simulators into a truncation without reward, and return the rows of the others."""
         observations, rewards, terminated, truncated, info = stepped
         lost = np.isin(np.arange(len(rewards)) // self.agents, broken)
         rewards[lost] = 0
@@ -383,7 +366,7 @@ class RankSimulators(Simulators):
 
     def state(self) -> dict[str, Array] | None:
         """Return all that the next step depends on, by names, or None if the simulators cannot be saved."""
-        state = None if self.supervisor.failed_resets.errors else simulator_state.save(self.groups)
+        state = None if self.supervisor.deferred_errors else save_states(self.groups)
         return None if state is None else state | {name: own.copy() for name, own in self._own_state().items()}
 
     def restore(self, state: Mapping[str, Array]) -> None:
@@ -395,7 +378,7 @@ class RankSimulators(Simulators):
                 raise ValueError("the state is not one of these simulators")
             if not np.isfinite(stored).all():
                 raise ValueError(f"the state of {name} is not finite")
-        simulator_state.restore(self.groups, {name: values for name, values in state.items() if name not in own})
+        restore_states(self.groups, {name: values for name, values in state.items() if name not in own})
         for name, values in own.items():
             values[:] = state[name]
 

@@ -8,12 +8,8 @@ Actions. A policy gives rows of k numbers: one choice from 0 on for each of k co
 MultiBinary), or k real ones (Box). `Actions.decode` makes of them what the environment takes: shifted to the space's
 start, or scaled and clipped to its bounds. What is learned from stays the policy's own, unscaled and unclipped.
 
-Action masks: where an environment gives them, and how they reach the policy.
-
-With action masks an observation is the pair (observation, mask), and its row ends with the mask, one number for each
-logit. So workers, rollouts and minibatches carry masks without knowing of them. The policy splits the row again.
-
-Observations and actions with the names and units that an environment declares.
+Action masks. With them an observation is the pair (observation, mask), and its row ends with the mask, one number for
+each logit. So workers, rollouts and minibatches carry masks without knowing of them. The policy splits the row again.
 """
 
 from __future__ import annotations

@@ -1,10 +1,5 @@
-"""What stepping gives: the rows of each step, and the totals of whole episodes.
-
-The user's metrics: the last number that each episode gives for some keys of the environment's info.
-
-Raw transitions: what simulators showed, took and gave, in their own units.
-
-Episodes of several lives, of which the learner may see each as an episode of its own.
+"""What stepping gives, and what is kept from step to step: totals of episodes, the user's metrics, transitions and
+lives.
 """
 
 from __future__ import annotations
@@ -142,13 +137,6 @@ class Step:
     finals: Any = None
     """As the vector gave them: rewards, and by row the last observation that a reset hides, or None."""
 
-    # BEGIN OLD NAMES
-    @property
-    def taken(self) -> Any:
-        """Old."""
-        return self.applied_actions
-
-    # END OLD NAMES
     def last_observations(self) -> npt.NDArray[Any]:
         """Return a copy of `observations`, in which each episode that has ended shows its last one."""
         last = self.observations.copy()
@@ -235,13 +223,6 @@ class Transcriber:
         self.observations: Array = self._open["observation"]
         """What each agent sees now."""
 
-    # BEGIN OLD NAMES
-    @property
-    def shown(self) -> Array:
-        """Old."""
-        return self.observations
-
-    # END OLD NAMES
     def begin(self, observations: Array) -> None:
         """Take in the observations of a reset. A gap in the steps keeps the episodes apart."""
         self.observations[:] = self._flat(observations)

@@ -1,18 +1,9 @@
-"""The life of a rank's simulators: their calls, their failures and restarts, and their end.
-
-Threads that each wait for one worker or solver, so that a slow step, reset or restart holds up nobody else.
-
-They run no code of the user's, and every wait in them has the deadline of --simulator-timeout-s. From `begin` to
-`collect` a group and its rows belong to its thread. `Restarts` is shared, and has a lock.
-
-Simulators that fail are rebuilt: while failures are rare, or as often as --max-env-restarts allows on a rank.
+"""The calls of a rank's simulators, their failures and restarts, and their end.
 
 A vector environment reports its failures. Here they are counted, the simulators are rebuilt, and their rows are
-overwritten with the start of a new episode.
-
-A simulator that fails in the reset after an episode has finished that episode's last step.
-
-That step is returned, so that it is stored and counted, and the error is raised in the place of the next one.
+overwritten with the start of a new episode: while failures are rare, or as often as --max-env-restarts allows on a
+rank. Groups that wait for a worker or a solver may have a thread each, so that a slow step, reset or restart holds up
+no other.
 """
 
 from __future__ import annotations
@@ -315,53 +306,6 @@ def add_advice(error: Exception, advice: str) -> Exception:
     return error
 
 
-class FailedResets:
-    """The errors of resets between episodes, which the next step raises.
-
-    A simulator that fails in such a reset has finished the episode's last step. That step is returned, so that it is
-    stored and counted. `errors` are by group, and the thread of a group writes only that group's entry.
-    """
-
-    def __init__(self) -> None:
-        self.errors: dict[int, Exception] = {}
-
-    def note(self, env: RowVectorEnv, group: int, first: int, stepped: Stepped, stand_ins: Array) -> set[int]:
-        """Keep the error of a step in which episodes have ended, and return the simulators whose step is broken.
-
-        Args:
-            env: The group's simulators.
-            group: Its number.
-            first: The number of its first simulator.
-            stepped: What the step has given. The rows of simulators that have failed are overwritten.
-            stand_ins: What those rows show then. They must be real observations, since statistics count them, and
-                the policy acts on them once more.
-        """
-        observations, *_, info = stepped
-        if "failures" not in info and surely_fit(observations):
-            return set()
-        reported = "failures" in info
-        failures = collect_failures(env, first, observations, info)
-        failed = {index for failure in failures for index in failure.indices}
-        if not failures or not (reported or failed & info["ended"].keys()):
-            return set()
-        self.errors[group] = failures[0].error
-        for failure in failures:
-            rows = env.simulator_rows(failure.indices)
-            observations[rows] = stand_ins[rows]
-        return failed.difference(info["ended"])
-
-    def raise_error(self, group: int | None = None) -> None:
-        """Raise the error of this group, if it has one; with None, that of any group."""
-        for failed in list(self.errors):
-            if group in (failed, None):
-                raise self.errors.pop(failed)
-
-    def warn(self) -> None:
-        """Log the errors that no step has raised, as the simulators are closed."""
-        while self.errors:
-            log.warning("a simulator has failed after its last step: %s", one_line(self.errors.popitem()[1]))
-
-
 @dataclass
 class Supervisor:
     """Makes all calls of the vector environments that `Simulators` has.
@@ -372,7 +316,8 @@ class Supervisor:
         marking: The simulators' code runs within it, so that the programs that it starts end with the rank.
         background: Where the groups may step side by side, if they can.
         clean_up: Is called once they are closed.
-        failed_resets: The errors of resets between episodes, which the next step raises.
+        deferred_errors: By group, the errors of resets between episodes. The episode's last step is still returned, so
+            that it is stored and counted, and the next step raises. A group's thread writes only its own entry.
     """
 
     restarts: Restarts = field(default_factory=lambda: Restarts(0, SimulatorPlacement()))
@@ -380,10 +325,10 @@ class Supervisor:
     marking: contextlib.AbstractContextManager[None] = field(default_factory=contextlib.nullcontext)
     background: Background[Step] | None = None
     clean_up: Callable[[], object] | None = None
-    failed_resets: FailedResets = field(default_factory=FailedResets)
+    deferred_errors: dict[int, Exception] = field(default_factory=dict)
 
     def reset(self, groups: Sequence[RowVectorEnv], firsts: Sequence[int], seed: int) -> list[tuple[Array, Info]]:
-        """Reset each group, whose first simulator has its number in `firsts`; returns observations and infos."""
+        """Reset each group, whose first simulator has its number in `firsts`, and return observations and infos."""
         # The thread of a single group may be the caller, and would wait for itself.
         each = self.background.pool.map if self.background and len(groups) > 1 else map
         with self.marking:
@@ -405,22 +350,48 @@ class Supervisor:
             first: The number of its first simulator.
             actions: In the environment's own units, (n, ...).
             stand_ins: Real observations (n, ...), which a simulator shows once it has failed and cannot be rebuilt.
+                Statistics count them, and the policy acts on them once more.
         """
-        if self.failed_resets.errors:
+        if self.deferred_errors:
             # Groups that take turns finish their round, so that its steps are counted.
-            self.failed_resets.raise_error(group if group or self.background else None)
+            self.raise_deferred(group if group or self.background else None)
         with self.marking:
             stepped = vector.step(actions)
             broken = self.restarts.after_step(vector, first, stepped) if self.restarts.limit else ()
         if "ended" in stepped[4] and "late_reset" not in stepped[4]:
-            return stepped, sorted(self.failed_resets.note(vector, group, first, stepped, stand_ins).union(broken))
+            return stepped, sorted(self._defer_failures(vector, group, first, stepped, stand_ins).union(broken))
         return stepped, broken
+
+    def _defer_failures(
+        self, env: RowVectorEnv, group: int, first: int, stepped: Stepped, stand_ins: Array
+    ) -> set[int]:
+        """Keep the error of a step in which episodes have ended, and return the simulators whose step is broken."""
+        observations, *_, info = stepped
+        reported = "failures" in info
+        if not reported and surely_fit(observations):
+            return set()
+        failures = collect_failures(env, first, observations, info)
+        failed = {index for failure in failures for index in failure.indices}
+        if not failures or not (reported or failed & info["ended"].keys()):
+            return set()
+        self.deferred_errors[group] = failures[0].error
+        for failure in failures:
+            rows = env.simulator_rows(failure.indices)
+            observations[rows] = stand_ins[rows]
+        return failed.difference(info["ended"])
+
+    def raise_deferred(self, group: int | None = None) -> None:
+        """Raise the deferred error of this group, if it has one. Without a group, raise that of any."""
+        for failed in list(self.deferred_errors):
+            if group in (failed, None):
+                raise self.deferred_errors.pop(failed)
 
     def close(self, groups: Sequence[RowVectorEnv]) -> None:
         """Free the simulators. What goes wrong with that is a warning: all has been learned by then."""
         if self.background:
             self.background.settle()
-        self.failed_resets.warn()
+        while self.deferred_errors:
+            log.warning("a simulator has failed after its last step: %s", one_line(self.deferred_errors.popitem()[1]))
         for vector in groups:
             try:
                 vector.close()

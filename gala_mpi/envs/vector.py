@@ -1,6 +1,6 @@
-"""Checks for values that are not finite, or too large: one such row would make all parameters so.
+"""The interface of our vector environments, and the checks of what a user's environment gives them.
 
-The interface of our vector environments, and the checks of what a user's environment gives them.
+Values must be finite and not too large, since one such row would make all parameters so.
 """
 
 from __future__ import annotations

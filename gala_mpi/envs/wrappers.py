@@ -1,8 +1,7 @@
 """What the wrappers around an environment mean for a policy that is shared, saved and exported.
 
-Environments whose `reset` does not take Gymnasium's `seed` and `options` as optional keywords.
-
-No two simulators of a process may step the same object, whichever vector or wrapper holds it.
+Their layers are also searched for a `reset` that lacks Gymnasium's keywords, and for an object that two simulators
+share.
 """
 
 from __future__ import annotations

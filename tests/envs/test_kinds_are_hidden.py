@@ -10,7 +10,7 @@ import gala_mpi
 from gala_mpi.envs.kinds.kind import Kind
 
 PACKAGE = Path(gala_mpi.__file__).parent
-INSIDE = ("envs/kinds/", "envs/atari/", "envs/solvers/", "plants/")
+INSIDE = ("envs/kinds/", "envs/solvers/", "plants/")
 INTERFACE = {"gala_mpi.envs.kinds.kind", "gala_mpi.envs.kinds.registry"}
 EXEMPT = {
     "__init__.py": "offers beside_solvers",

@@ -7,16 +7,16 @@ from gymnasium.spaces import Box
 from gala_mpi.envs.scales import action_warnings
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.env_kwargs import value_of
+from gala_mpi.settings.env_kwargs import parse_literal
 
 
 @pytest.mark.parametrize("text", ["1_1", "2024_01_05", "00", "0x1F", "4j", "[a-z]+", "{id}.xml"])
 def test_labels_and_patterns_stay_text(text):
-    assert value_of(text) == text
+    assert parse_literal(text) == text
 
 
 def test_thousands_are_a_number():
-    assert value_of("10_000") == 10000
+    assert parse_literal("10_000") == 10000
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,8 @@ from gala_mpi.envs.making import SimulatorPlacement, make_simulators
 def own_program():
     return subprocess.Popen(["sleep", "600"], start_new_session=True, stdout=subprocess.DEVNULL).pid
 earlier = own_program()
-simulators = make_simulators(EnvironmentConfig(simulators=1, **{settings!r}), 1, site=SimulatorPlacement(root=pathlib.Path.cwd()))
+config = EnvironmentConfig(simulators=1, **{settings!r})
+simulators = make_simulators(config, 1, site=SimulatorPlacement(root=pathlib.Path.cwd()))
 simulators.reset(0)
 print(earlier, own_program() if {with_callback} else earlier, flush=True)
 sys.stdin.read()

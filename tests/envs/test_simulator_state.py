@@ -11,9 +11,8 @@ from policies import mlp
 from scripted import vector
 from scripted_episodes import TERMINATES
 
-from gala_mpi.envs import serial_vector as simulator_state
 from gala_mpi.envs.making import make_simulators
-from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.serial_vector import SerialVectorEnv, save_states
 from gala_mpi.envs.simulators import RankSimulators, Step
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig
@@ -99,10 +98,10 @@ def test_a_wrapper_with_a_state_of_its_own_is_not_half_saved() -> None:
     """Observations that are normalised by statistics that were lost would be of other values."""
     plain = SerialVectorEnv([lambda: gymnasium.make("CartPole-v1")] * 2)
     plain.reset(seed=1)
-    assert simulator_state.save([plain]) is not None
+    assert save_states([plain]) is not None
     wrapped = SerialVectorEnv([lambda: gymnasium.wrappers.NormalizeObservation(gymnasium.make("CartPole-v1"))] * 2)
     wrapped.reset(seed=1)
-    assert simulator_state.save([wrapped]) is None
+    assert save_states([wrapped]) is None
 
 
 @pytest.mark.parametrize("value", [1e300, -1e7, np.nan, np.inf])

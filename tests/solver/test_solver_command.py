@@ -143,7 +143,7 @@ def test_only_the_failed_instance_is_restarted(probe, tmp_path, fault):
     with started(f"{probe} {fault} {{index}}3", tmp_path, max_env_restarts=1, simulator_timeout_s=4) as simulators:
         simulators.reset(0)
         steps = [simulators.step(STILL) for _ in range(4)]
-        assert [restart.env_index for restart in simulators.take_restarts()] == [0]
+        assert [restart.env_index for restart in simulators.restarts.events] == [0]
     assert steps[2].valid.tolist() == [False, True] and steps[3].observations[:, 2].tolist() == [1, 4]
     assert list(map(len, noted(tmp_path, "pids"))) == [2, 1]
     assert_all_ended(tmp_path)

@@ -1,13 +1,10 @@
-"""Atari games, emulated and preprocessed by ALE. `envs.atari` has the emulators.
+"""Atari games, which ALE emulates and preprocesses.
 
-ALE's games.
+They step in ALE's own vector of emulators, or on one thread in `SerialAtari`, which returns the same sooner.
 
-Older ids of Atari games, such as BreakoutNoFrameskip-v4, which give raw frames when Gymnasium makes them.
-
-A new run uses ALE/Breakout-v5 instead, with the usual preprocessing, and stores that id. A run that has stored an
-older id therefore always means the raw environment.
-
-Atari games: ALE's own vector of emulators, or on one thread `SerialAtari`, which returns the same sooner.
+Older ids, such as BreakoutNoFrameskip-v4, give raw frames when Gymnasium makes them. A new run uses ALE/Breakout-v5
+instead, with the usual preprocessing, and stores that id. So a run that has stored an older id always means the raw
+environment.
 """
 
 from __future__ import annotations

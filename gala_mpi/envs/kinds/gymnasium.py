@@ -1,15 +1,8 @@
-"""Environments in Python: a Gymnasium id, or a class or function that gives a Gymnasium or PettingZoo environment.
+"""Environments in Python, named by a Gymnasium id, `module:Id-v0` or `module:callable`.
 
-Without workers they step by a vector entry point of their own if they have one, else one after the other. Those of
-Gymnasium's classic control always go one after the other, so that their state can be saved.
-
-The names of environments in Python: a Gymnasium id, `module:Id-v0`, or `module:callable`.
-
-MinAtar's games: Gymnasium environments that need to be registered, and to be given a step limit.
-
-Environments in Python that are MPI programs: a group of --ranks-per-simulator ranks runs each simulator.
-
-`train.solver_ranks` forms the groups, and has all ranks of one repeat the calls of its first.
+A callable gives a Gymnasium or PettingZoo environment. Without workers, simulators step by a vector entry point of
+their own if they have one, else one after the other. Those of Gymnasium's classic control always go one after the
+other, so that their state can be saved. MinAtar's games and environments that are MPI programs are special cases.
 """
 
 from __future__ import annotations
@@ -265,7 +258,7 @@ STICKY_ACTIONS = 0.1
 
 
 class MinAtar(Gymnasium):
-    """The ids that begin with MinAtar/."""
+    """The ids that begin with MinAtar/. These games need to be registered, and to be given a step limit."""
 
     @classmethod
     def claims(cls, config: EnvironmentConfig) -> bool:

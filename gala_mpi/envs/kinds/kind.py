@@ -1,11 +1,8 @@
 """The interface of a kind of simulator, such as Gymnasium's environments, solvers or task files.
 
 A subclass of `Kind` needs `claims` and `make`. All else has a default that suits a Gymnasium environment in the rank's
-process. The facts are data: `Traits` follow from the settings alone, and `EnvInfo` from the environment's description.
-
-What a kind of simulator may know of its reward, as a term of what a policy sees and does.
-
-What every kind puts around a simulator: the user's wrappers, action masks, and rows for several agents.
+process. What callers must know of an environment is data: `Traits` follow from the settings alone, and `EnvInfo` from
+the environment's description.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ import gymnasium
 
 from gala_mpi.envs.agents import MultiAgentEnv, ParallelAgents, is_parallel
 from gala_mpi.envs.instance import Instance, SimulatorPlacement, instance_being_made
-from gala_mpi.envs.serial_vector import SerialVectorEnv
+from gala_mpi.envs.serial_vector import Env, SerialVectorEnv
 from gala_mpi.envs.solvers.protocol import Pool
 from gala_mpi.envs.spaces import WithMasks, masked_space
 from gala_mpi.envs.vector import RowVectorEnv
@@ -83,9 +80,6 @@ def leaves(term: Term) -> list[Sensor | Action]:
     for argument in term.arguments:
         read += leaves(argument)
     return read
-
-
-Env = gymnasium.Env[Any, Any]
 
 
 def find_wrapper(value: str) -> Callable[[Env], Env]:

@@ -1,13 +1,4 @@
-"""Solvers that compute at the same time: all get their request before any answer is awaited.
-
-What a solver's declaration and results say.
-
-They are checked as any input: a solver with a stray pointer can send anything.
-
-A solver in C, C++ or Fortran as a Gymnasium environment, in either form of launch.
-
-A solver with several agents that share a policy. All act in every step, and their episodes end together.
-"""
+"""A solver in C, C++ or Fortran as a Gymnasium environment, in either form of launch, and a vector of such solvers."""
 
 from __future__ import annotations
 
@@ -28,7 +19,7 @@ from gala_mpi.envs.instance import Instance, current_instance
 from gala_mpi.envs.serial_vector import SerialVectorEnv
 from gala_mpi.envs.solvers import protocol
 from gala_mpi.envs.solvers.process import SolverProcess, split_command
-from gala_mpi.envs.solvers.protocol import RESET, MessageType, Pool, SolverChannel, SolverError, message
+from gala_mpi.envs.solvers.protocol import RESET, MessageType, SolverChannel, SolverError, message
 from gala_mpi.envs.spaces import Array, SpaceError
 from gala_mpi.envs.steps import DECLARED
 from gala_mpi.envs.vector import Info, Stepped
@@ -132,8 +123,6 @@ SHARE = 0.8
 # What follows the command of an instance.
 Arguments = Callable[[Instance], Sequence[str]]
 
-launched: Pool | None = None
-"""This rank's share of the solver's ranks, if the job has any."""
 # Within `side_by_side`: those that are starting, until `make_solver` takes them.
 _starting: dict[Instance, SolverChannel] = {}
 
@@ -174,9 +163,9 @@ def _start(config: EnvironmentConfig, instance: Instance, arguments: Sequence[st
         words = [*split_command(config.env_command), *arguments]
         channel = SolverProcess([instance.fill(word) for word in words], timeout_s, folder)
     else:
-        assert launched is not None
+        assert protocol.launched is not None
         number = instance.index % config.simulators
-        channel = launched.take(number, config.simulators, timeout_s, evaluation=instance.evaluation)
+        channel = protocol.launched.take(number, config.simulators, timeout_s, evaluation=instance.evaluation)
     channel.greet(instance.index, instance.seed, os.fsencode(folder))
     return channel
 
@@ -249,7 +238,7 @@ class SolverEnv(gymnasium.Env[Array, Any]):
         self.channel.send(message(MessageType.STEP, np.asarray(actions, np.float64).tobytes()))
 
     def finish(self) -> bool:
-        """Wait for the answer to the request, and keep it or the error; returns whether the episode has ended."""
+        """Wait for the answer to the request, and keep it or the error, and return whether the episode has ended."""
         try:
             result = self.declared.result(self.channel.receive(MessageType.RESULT), cut=self._steps == self._limit)
         except SolverError as error:

@@ -1,4 +1,4 @@
-"""Solvers in C, C++ or Fortran that link our library, in both forms of launch. `envs.solvers` talks to them."""
+"""The kinds of simulator for solvers in C, C++ or Fortran that link our library, one for each form of launch."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gala_mpi.envs.kinds.kind import (
     instance_condition,
     make_serial_vector,
 )
-from gala_mpi.envs.solvers import env as solver_env
+from gala_mpi.envs.solvers import protocol
 from gala_mpi.envs.solvers.env import SolverAgents, SolverEnv, SolverVectorEnv, make_solver, side_by_side
 from gala_mpi.envs.solvers.log import solver_log_path
 from gala_mpi.envs.solvers.process import check_command, split_command
@@ -59,8 +59,8 @@ class _LinkedSolver(Kind):
 
     def describe(self) -> EnvInfo:
         """Say that instances share nothing, as each is a program of its own."""
-        obstacle = CALLS_MPI if self.traits.calls_mpi else ""
-        return replace(super().describe(), may_share_state=False, no_worker_reason=obstacle)
+        reason = CALLS_MPI if self.traits.calls_mpi else ""
+        return replace(super().describe(), may_share_state=False, no_worker_reason=reason)
 
     def check(self, *, dry: bool = False) -> None:
         """Refuse what only an environment in Python takes."""
@@ -134,7 +134,7 @@ class MpiSolver(_LinkedSolver):
     @property
     def pool(self) -> Pool | None:
         """This rank's share of the solver's ranks, which a dry run lacks."""
-        return solver_env.launched
+        return protocol.launched
 
     def default_settings(self) -> dict[str, Any]:
         """Make each rank's share of the solver's ranks one instance."""

@@ -1,16 +1,8 @@
 """A job of two programs: `mpirun -n 4 gala-mpi ... : -n 16 ./solver`, or `srun --multi-prog`.
 
 MPI_COMM_WORLD then holds both. So the first collective call of a job is a roll call, in which each rank gives its role
-and its protocol version. Its form must never change. It is nonblocking: so it has a deadline, and cannot be matched by
-a blocking collective call of a solver that does not take part (MPI-4.1, section 6.12).
-
-The ranks of an MPI solver that serve one learner, and their division into instances.
-
-Every request goes to each rank of an instance, so that CLOSE reaches a rank whatever the others do. The first rank
-answers, and any rank may report a failure. Answers carry the instance's number + 1 as their tag; all else has tag 0.
-
-The learners share the solver's ranks in order, and instances for evaluation come last. A rank serves whoever writes to
-it first.
+and its protocol version. Its form must never change. It is nonblocking, so that it has a deadline, and cannot be
+matched by a blocking collective call of a solver that does not take part (MPI-4.1, section 6.12).
 """
 
 from __future__ import annotations
@@ -27,6 +19,7 @@ from typing import NoReturn, cast
 from mpi4py import MPI
 
 from gala_mpi import output
+from gala_mpi.envs.solvers import protocol
 from gala_mpi.envs.solvers.log import LogLimit, quoted, solver_log_path, writers_in
 from gala_mpi.envs.solvers.protocol import (
     MAGIC,
@@ -186,7 +179,7 @@ class RankPool:
             return self._receiving.pop(tag)[1:] if self._receiving[tag][0].Test() else None
 
     def close(self) -> list[int]:
-        """Tell all ranks to leave their main loops; returns those that have not called gala_close in time."""
+        """Tell all ranks to leave their main loops, and return those that have not called gala_close in time."""
         self.post(self._ranks, message(MessageType.CLOSE))
         waiting = set(self._ranks)
         instances = self._instances.values()
@@ -291,13 +284,13 @@ START_WITHIN_S = 600.0
 WARN_AFTER_S = 30.0
 # In an evaluation some ranks end hours before others, which have deadlines of their own.
 OTHERS_END_WITHIN_S = 86_400.0
-# A solver that never joins leaves the learners unable to agree on who speaks: all but world rank 0 wait this long.
+# A solver that never joins leaves the learners unable to agree on who prints: all but world rank 0 wait this long.
 SPEAK_LATER_S = 5.0
 MISSING = "a solver in this job must call gala_connect_mpi on every rank, right after MPI_Init"
 log = logging.getLogger(__name__)
 
 
-class Launch:
+class SolverLaunch:
     """The job's ranks by role: `comm` has the learners, and `pool` this learner's solver ranks, if there are any.
 
     Collective over `world`. Aborts the job with exit code 2 if the solver does not join, or does not fit.
@@ -309,20 +302,15 @@ class Launch:
         solvers = _solver_ranks(world, float(os.environ.get(START_VARIABLE) or START_WITHIN_S))
         if not solvers:
             return
-        # Not at the top: it imports Gymnasium.
-        from gala_mpi.envs.solvers import env as solver_env
-
         both = world.Dup()
         self.comm = cast("MPI.Intracomm", both.Split(LEARNER, world.rank))
-        self.pool = solver_env.launched = RankPool(both, solvers, self.comm.rank, self.comm.size)
+        self.pool = protocol.launched = RankPool(both, solvers, self.comm.rank, self.comm.size)
 
     def end(self, code: int) -> None:
         """Close the solver. If a rank of it does not close, abort the job with `code`. Collective over `comm`."""
         if self.pool is None:
             return
-        from gala_mpi.envs.solvers import env as solver_env
-
-        solver_env.launched = None
+        protocol.launched = None
         if stuck := self.pool.close():
             log.warning("the solver has not called gala_close on world %s: aborting the job", spans(stuck))
         # Nobody may finalize before all have closed: Open MPI's launcher can crash on an abort during MPI_Finalize.
@@ -331,6 +319,9 @@ class Launch:
         if not wait_until(agreement.Test, OTHERS_END_WITHIN_S) or any(everywhere):
             leave(code, speaks=self.comm.rank == 0)
         self.pool.release()
+
+
+Launch = SolverLaunch
 
 
 def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
@@ -377,7 +368,7 @@ def beside_solvers() -> Iterator[MPI.Intracomm]:
     Yields:
         The communicator of the script's own ranks, for `train(comm=...)`.
     """
-    launch = Launch(MPI.COMM_WORLD)
+    launch = SolverLaunch(MPI.COMM_WORLD)
     try:
         yield launch.comm
     except SystemExit as ending:

@@ -1,11 +1,7 @@
-"""The log of a solver, in its instance's folder, its bound on disk, and what an error quotes of it.
+"""The log of a solver in its instance's folder: its bound on disk, and the cause of a crash that an error quotes of it.
 
-Restarts and resumes append to the file. Each begins with a mark, so that no error quotes an earlier process.
-A solver writes straight into the file, so it never waits for us, and nothing that it has written is lost in a crash.
-
-Picks the lines of a solver's output that say why it has crashed.
-
-A runtime prints the cause first, and then a stack trace; a launcher adds its own report after that.
+Restarts and resumes append to the file. Each begins with a mark, so that no error quotes an earlier process. A solver
+writes straight into the file, so it never waits for us, and nothing that it has written is lost in a crash.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A solver as a child process (`--env-command`), reached through a socket pair that it inherits.
 
 The pair has no address, so no other program can connect to it.
-
-The words of --env-command, and what is wrong with them before anything runs.
 """
 
 from __future__ import annotations

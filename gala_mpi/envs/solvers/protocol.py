@@ -118,6 +118,10 @@ class Pool(Protocol):
         """Return the ids of those that run on this node. They are the launcher's children, and not the learner's."""
 
 
+launched: Pool | None = None
+"""This rank's share of the ranks of an MPI solver, from the roll call until the job closes them."""
+
+
 def message(kind: MessageType, body: bytes = b"", version: int = REQUEST_VERSION) -> bytes:
     """Return a message with its header."""
     return HEADER.pack(MAGIC, version, kind, len(body)) + body

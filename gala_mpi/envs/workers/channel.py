@@ -28,7 +28,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Any, NamedTuple
 
 from gala_mpi import _native, output, user_code, warning_log
-from gala_mpi.envs import instance as trial_progress
+from gala_mpi.envs import instance
 from gala_mpi.envs.workers.process_tree import ProcessTree, child_environment
 from gala_mpi.envs.workers.reaper import HEARD, signals_blocked
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S
@@ -86,7 +86,7 @@ class _LogMessage(NamedTuple):
 class _SharedProgress(ctypes.Structure):
     """The child's calls of simulators. The child writes it, and the rank reads it."""
 
-    _fields_ = (("calls", ctypes.c_uint64), ("trial", trial_progress.TrialProgress))
+    _fields_ = (("calls", ctypes.c_uint64), ("trial", instance.TrialProgress))
 
     @classmethod
     def open(cls, fd: int) -> _SharedProgress:
@@ -289,7 +289,7 @@ def serve() -> None:
     faulthandler.enable()
     faulthandler.register(signal.SIGRTMAX)
     user_code.PROGRESS = _SharedProgress.open(progress_fd)
-    trial_progress.CURRENT = user_code.PROGRESS.trial
+    instance.TRIAL_PROGRESS = user_code.PROGRESS.trial
     pipe = Connection(pipe_fd)
     parent = Parent(pipe)
     # On the root logger, a handler would make the user's `logging.basicConfig` do nothing.

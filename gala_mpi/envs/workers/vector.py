@@ -1,15 +1,10 @@
-"""A rank's simulators in processes of their own, which step at the same time.
+"""A rank's simulators in worker processes, which step at the same time.
 
 What the simulators give lies in memory that the rank shares with its workers, a row each. All else goes through pipes.
+A worker writes its simulators' rows between a request and its answer, and never reads them. The rank never writes them,
+and reads them between an answer, or a failure, and the next request.
 
-| who | writes a simulator's row | reads it |
-| --- | --- | --- |
-| worker | between a request and its answer | never |
-| rank | never | between an answer, or a failure, and the next request |
-
-The memory has no name, and is gone with the last process that has it: nothing is left behind.
-
-A worker: a child process that steps a part of a rank's simulators. `WorkerVectorEnv` is its only caller.
+The memory has no name, and is gone with the last process that has it, so nothing is left behind.
 """
 
 from __future__ import annotations
@@ -128,7 +123,7 @@ class WorkerServer:
             self._parent.send(BeforeReset(index, info))
 
     def _write(self, stepped: Stepped, stop: int) -> Info:
-        """Write the rows of a step up to `stop`; returns its info for the pipe."""
+        """Write the rows of a step up to `stop`, and return its info for the pipe."""
         observations, rewards, terminated, truncated, info = stepped
         part = slice(self._first_unwritten, stop)
         rows = self._rows[part]
