@@ -18,6 +18,7 @@ EXEMPT = {
     "cli/job.py": "joins the ranks of an MPI solver, before any setting is read",
     "settings/environment.py": "declares the settings of all kinds, and their spellings",
     "runs/stored_settings.py": "is a stored format, which the analysis reads without simulators",
+    "runs/datasets/description.py": "migrates the transitions of format 1, in which task files observed means",
 }
 KIND_WORDS = "atari|ale|minatar|solver|pettingzoo|gymnasium|mpi_group|fmu|openfoam"
 # Names such as is_solver, of_atari or uses_mpi_solver.
