@@ -26,7 +26,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -79,10 +79,16 @@ class Epoch:
         """The columns as the kernels take them."""
         return [column.numpy() for column in self.columns]
 
-    def standardise(self, rows: torch.Tensor) -> None:
+    @cached_property
+    def _errors(self) -> torch.Tensor:
+        return self.returns - self.values
+
+    def standardise(self, rows: Rows) -> None:
         """Overwrite the advantages of a minibatch with ones that have a mean of 0 and a deviation of 1 within it."""
-        advantages = self.returns.take(rows) - self.values.take(rows)
-        self.advantages.view(-1)[rows] = standardised(advantages, self.window.valid.take(rows))
+        tensors = self._errors, self.window.valid, self.advantages
+        errors, valid, advantages = ((one if torch.is_tensor(rows) else one.numpy()).ravel() for one in tensors)
+        with np.errstate(all="ignore"):
+            advantages[rows] = standardised(errors[rows], valid[rows])
 
 
 class PPO(OnPolicy):
@@ -229,7 +235,7 @@ class PPO(OnPolicy):
         epoch = self._epoch
         assert epoch is not None
         if not self.settings.interleave:
-            epoch.standardise(torch.as_tensor(rows))
+            epoch.standardise(rows)
         weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
         return self.collector.passes.gradient(
             self.flat.grad,
@@ -454,15 +460,17 @@ def sequences_per_trajectory(steps: int, simulators: int, minibatches: int) -> i
     return max(min(needed, steps // HEURISTICS.shortest_sequence), 1)
 
 
-def standardised(advantages: torch.Tensor, valid: torch.Tensor) -> torch.Tensor:
+def standardised(advantages: Any, valid: Any) -> Any:
     """Return the advantages with a mean of 0 and a standard deviation of 1 over the `valid` rows.
 
-    One row alone stays as it is: less its own mean it would teach the policy nothing.
+    They may be tensors, or arrays, which are quicker on a CPU. One row alone stays as it is: less its own mean it would
+    teach the policy nothing.
     """
-    weights = valid / valid.sum().clamp(min=1)
+    count = valid.sum()
+    weights = valid / count.clip(min=1)
     centred = advantages - (weights * advantages).sum()
-    scaled = centred / ((weights * centred.square()).sum().sqrt() + LEAST_DEVIATION)
-    return advantages.where(weights.amax() == 1, scaled)
+    scaled = centred / ((weights * centred**2).sum() ** 0.5 + LEAST_DEVIATION)
+    return (count > 1) * scaled + (count <= 1) * advantages
 
 
 class AdvantageScale:
