@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from gala_mpi.envs.layout import adopt
-from gala_mpi.envs.simulators import Simulators
+from gala_mpi.envs.simulators import RankSimulators
 from gala_mpi.envs.spaces import Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.parameters import AUTO, Learned, find
@@ -208,7 +208,7 @@ def _why_lost(before: End, algorithm: Algorithm) -> str:
     return algorithm.why_steps_are_lost(exited_cleanly=before.ended)
 
 
-def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
+def adopt_layout(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: RankSimulators) -> None:
     """Give rank 0, which the others follow, the order of Dict keys that the run of --init-from has. Collective.
 
     Args:

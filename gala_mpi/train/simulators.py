@@ -18,7 +18,7 @@ from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.layout import adopt, describe_spaces, read_layout
 from gala_mpi.envs.making import MakeEnv, compare_spaces, make_simulators
 from gala_mpi.envs.scales import action_warnings, scale_warnings, watch_signals
-from gala_mpi.envs.simulators import Simulators
+from gala_mpi.envs.simulators import RankSimulators, Simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.episodes import longest_episode
 from gala_mpi.evaluation.policy import check_unedited
@@ -64,7 +64,7 @@ class OpenedSimulators:
     """
 
     config: TrainConfig
-    raw: Simulators
+    raw: RankSimulators
     own: OwnSimulator | None
     policy_view: Simulators
     controller_digests: dict[str, str] | None
@@ -115,7 +115,7 @@ def open_simulators(
 
 def _make(
     config: TrainConfig, comm: Intracomm, info: RunInfo, *, make: MakeEnv, threads: int, undo: ExitStack
-) -> Simulators:
+) -> RankSimulators:
     # Importing it starts MPI.
     from gala_mpi.mpi.window import may_call_from_threads
 
@@ -184,7 +184,7 @@ def store_description(opened: OpenedSimulators, info: RunInfo) -> None:
     find_kind(environment).stored_in(info.folder).write()
 
 
-def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: Simulators) -> None:
+def match_simulators(config: TrainConfig, comm: Intracomm, info: RunInfo, simulators: RankSimulators) -> None:
     """Give all ranks the run's layout of the spaces, or that of rank 0, and check their wrappers. Collective.
 
     Args:

@@ -18,7 +18,7 @@ from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.evaluation.parameters import newest_checkpoint
-from gala_mpi.learning.algorithm import Earlier, Inherited, algorithm_class
+from gala_mpi.learning.algorithm import Inherited, StoredTransitions, algorithm_class
 from gala_mpi.mpi.collective import on_all_ranks, on_first_rank
 from gala_mpi.runs.datasets.description import Origin, Spaces, holds_period_means
 from gala_mpi.runs.datasets.replay import AGENT_BITS, has_spaces, joined, load, newest, source_run
@@ -77,7 +77,7 @@ class TransitionLoader:
         self.lines: list[str] = []
         """What the run's first lines say of the loaded transitions."""
 
-    def load(self) -> Earlier:
+    def load(self) -> StoredTransitions:
         """Read as many transitions as the algorithm has room for. Collective. Raises UsageError on all ranks."""
         earlier = self._for_replay()
         read = partial(load_inherited, self._config, self._spaces, self.resumption)
@@ -85,20 +85,20 @@ class TransitionLoader:
         self.lines += lines
         return earlier._replace(inherited=inherited)
 
-    def _for_replay(self) -> Earlier:
+    def _for_replay(self) -> StoredTransitions:
         comm = self._comm
         info = self._info
         room = most_loaded_transitions(self._config, self._spaces)
         read = partial(load_prior, self._config, self._spaces, room // 2)
         prior, self.lines = on_first_rank(comm, read)
         if not info.segment:
-            return Earlier(prior, joined([], self._spaces), 0, 0)
+            return StoredTransitions(prior, joined([], self._spaces), 0, 0)
         listing = on_first_rank(comm, lambda: TransitionListing.of(info.folder))
         # Each file is examined once, so that a damaged one gets one warning.
         examine_once = cache(examine)
         own = self._load_own(room - sum(map(len, prior)), listing, examine_once)
         if self.resumption is None:
-            return Earlier(prior, own.rows, own.steps, own.steps)
+            return StoredTransitions(prior, own.rows, own.steps, own.steps)
         stored = stored_progress(listing, examine_once, partial(_shared_out, comm))
         unsaved = stored.steps - sum(self.resumption.agent_steps)
         self._report(own, unsaved)
@@ -106,7 +106,7 @@ class TransitionLoader:
         in_step = exchange == "allreduce"
         self.resumption = count_stored_steps(self.resumption, stored, info.folder, comm.rank, in_step=in_step)
         jobs = comm.size if exchange == "none" else 1
-        return Earlier(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
+        return StoredTransitions(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
 
     def _load_own(
         self, room: int, listing: TransitionListing, examine_file: Callable[[Path], StoredFile | None]

@@ -1,5 +1,6 @@
 """Training from Python, callbacks, evaluation during training, --init-from and long steps."""
 
+import importlib
 import inspect
 import re
 from pathlib import Path
@@ -60,10 +61,9 @@ def test_the_search_with_optuna(one_mpi, tmp_path):
     assert len(list(tmp_path.glob("runs/search/trial-*/rank-*.h5"))) == 6
 
 
-def test_train_is_a_function_and_a_package():
-    from gala_mpi.train import signals
-
-    assert gala_mpi.train.signals is signals and "Collective" in gala_mpi.train.__doc__
+def test_train_stays_the_function_when_a_module_of_its_package_is_imported():
+    importlib.import_module("gala_mpi.train.signals")
+    assert inspect.isfunction(gala_mpi.train) and "Collective" in gala_mpi.train.__doc__
     assert "comm" in inspect.signature(gala_mpi.train).parameters
 
 

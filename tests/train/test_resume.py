@@ -36,7 +36,7 @@ from gala_mpi.diagnostics.status import read_status
 from gala_mpi.errors import ConfigError
 from gala_mpi.runs import lease, run_folder
 from gala_mpi.runs.checkpoint import CheckpointFolder, encode, ranks_with_checkpoints, read
-from gala_mpi.runs.resume import _Found, _shares, check_changes
+from gala_mpi.runs.resume import _Candidate, _shares, check_changes
 from gala_mpi.runs.run_folder import _reopen, saved_config
 from gala_mpi.settings import RunConfig, TrainConfig
 
@@ -574,7 +574,7 @@ def test_another_way_of_scoring_announces_a_new_best_checkpoint(change, replaced
 
 def test_lost_training_does_not_count() -> None:
     """Of ranks that were killed: their newest checkpoints are behind what others knew of them."""
-    found = {rank: _Found(Path("it"), 0, 2, 10 * steps, steps, 2000, 1.0) for rank, steps in ((0, 1000), (1, 400))}
+    found = {rank: _Candidate(Path("it"), 0, 2, 10 * steps, steps, 2000, 1.0) for rank, steps in ((0, 1000), (1, 400))}
     for size, shares in ((2, [1000, 400]), (1, [1400]), (4, [350] * 4)):
         assert _shares(found, 2000, 2, size, False) == shares
     assert _shares(found, 2000, 2, 2, True) == [700, 700]
