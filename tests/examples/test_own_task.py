@@ -15,11 +15,7 @@ import pytest
 from conftest import ROOT, Mpi
 from gymnasium.envs import registration
 
-from gala_mpi.envs.spaces import Actions, Observations
-from gala_mpi.evaluation.options import RunOptions, configuration
-from gala_mpi.evaluation.parameters import find
-from gala_mpi.evaluation.policy import make_again
-from gala_mpi.learning.policies.networks import Player
+import gala_mpi
 
 PAGE = (ROOT / "docs" / "own-task.md").read_text("utf-8")
 # In place of the page's: four updates, by which the policy does not yet play well, but does not stand still either.
@@ -63,14 +59,11 @@ def test_the_page_leads_from_a_file_to_a_film_and_an_exported_policy(
 def return_of(run: Path, scale: float) -> float:
     """That of the run's policy in the game of `play.py`, by `scale` times its likeliest actions."""
     env = gymnasium.make("Reach-v0")
-    observations, actions = Observations.of(env.observation_space), Actions.of(env.action_space)
-    config = configuration(RunOptions(run, env="reach:Reach-v0"))
-    policy = make_again(config, observations, actions, find(run, ("auto",), config)[0])
-    player = Player(policy, 1, 0, greedy=True)
+    policy = gala_mpi.load_policy(run)
     observation, _ = env.reset(seed=1)
     total, over = 0.0, False
     while not over:
-        (action,) = actions.decode(player.act(observations.encode(observation)[None]))
+        action, _ = policy.predict(observation, deterministic=True)
         observation, reward, terminated, truncated, _ = env.step(np.float32(scale) * action)
         total, over = total + float(reward), terminated or truncated
     return total
