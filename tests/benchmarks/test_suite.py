@@ -181,14 +181,14 @@ def test_the_command_makes_only_the_missing_runs(tmp_path):
 @pytest.mark.job
 def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_claimed_run(tmp_path):
     text = """
-        common = { task = "setpoint", total_steps = 256, batch_steps = 32 }
+        common = { task = "setpoint", total_steps = 256, simulators = 1, batch_steps = 32 }
         [[grid]]
         how = [
             { label = "failing", gamma = 7 },
             { label = "claimed" },
             { label = "curve", points = 3 },
             { label = "goal", goal = -9, first_evaluation = 40, step_s = 0.0001 },
-            { label = "handed", first = { total_steps = 128, batch_steps = 32 }, first_as = "base_controller" },
+            { label = "handed", first = { total_steps = 128 }, first_as = "base_controller" },
             { label = "chain", preempt_steps = 100 },
             { label = "compared", task = "comparedheater" },
             { label = "auto", method = "auto-choice", task = "frozenlake" },
