@@ -20,7 +20,6 @@ from gala_mpi.envs.kinds.kind import (
     StoredEnvironment,
     Traits,
     instance_condition,
-    instance_options,
     training_conditions,
 )
 from gala_mpi.errors import ConfigError, at_home
@@ -113,7 +112,7 @@ class TaskFileKind(Kind):
         """Read the task and the plant's description. None of the plant's code runs."""
         task = self._task
         allowed = [DURATION, *([RECORD] if task.file.model.can_record else [])]
-        if instance_options(self, Instance()).keys() - allowed:
+        if self.config.keywords.keys() - allowed:
             remedy = "set values in its [parameters]"
             raise ConfigError.because("env_kwargs", f"a task file takes only {' and '.join(allowed)}; {remedy}")
         try:
@@ -123,7 +122,7 @@ class TaskFileKind(Kind):
 
     def _with_duration(self, task: Task) -> Task:
         """Return the task, with the duration of --env-kwargs. Raises ValueError."""
-        options = instance_options(self, Instance())
+        options = self.config.keywords
         return task.lasting(options[DURATION]) if DURATION in options else task
 
     def with_episode_steps(self, steps: int) -> EnvironmentConfig:
@@ -141,7 +140,7 @@ class TaskFileKind(Kind):
                 log.warning(
                     "episodes of %g s start only within [%g, %g] s, so that they fit the series", duration_s, *starts
                 )
-        others = [text for text in self.config.env_kwargs if keyword(text, Instance())[0] not in (DURATION, RECORD)]
+        others = [text for text in self.config.env_kwargs if keyword(text)[0] not in (DURATION, RECORD)]
         return replace(config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
 
     def _starting_within(self, low_s: float, high_s: float) -> EnvironmentConfig:
@@ -156,7 +155,7 @@ class TaskFileKind(Kind):
         """Name inputs that nothing sets, and a recording that is not made."""
         tasks = self.tasks_in(self.conditions()).values()
         texts = list(dict.fromkeys(f"{self.config.env}: {text}" for task in tasks for text in task.warnings()))
-        folder = _record_folder(instance_options(self, Instance()))
+        folder = _record_folder(self.config.keywords)
         if folder and folder.exists():
             texts.append(f"--env-kwargs: {folder} exists, so no episode is recorded; name a new folder")
         return texts

@@ -123,6 +123,12 @@ def test_a_rank_learns_while_its_plant_computes(tmp_path, monkeypatch):
     assert updates[0] > before
 
 
+def test_checking_a_keyword_with_a_placeholder_makes_no_folder():
+    with pytest.raises(ConfigError, match="takes only duration"):
+        make_simulators(EnvironmentConfig(env="task.toml", env_kwargs=("record={folder}/kept",)), 1)
+    assert not Path("simulators").exists()
+
+
 def test_wrong_settings_are_refused():
     cases = [
         ({"env": "tank.fmu"}, "gala-mpi inspect tank.fmu > task.toml"),
