@@ -190,9 +190,9 @@ def on_learners(
         run: The command. It takes its arguments and the communicator of the learning ranks.
     """
     # Its import starts MPI, which a dry run does without.
-    from gala_mpi.envs.solvers.launch import Launch
+    from gala_mpi.envs.solvers.launch import SolverLaunch
 
-    launch = Launch(world)
+    launch = SolverLaunch(world)
     if launch.pool is None:
         return run(args, world)
     at_end.append(launch.end)
