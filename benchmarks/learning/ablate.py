@@ -19,7 +19,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
-from suite.ablation import HEADER, Ablation, ablations_of, algorithms, result_of, row
+from suite.ablation import HEADER, JOINT_HEADER, Ablation, ablations_of, algorithms, joint_rows, result_of, row
 from suite.jobs import make_runs, our_version
 from suite.results import Run, read
 
@@ -68,6 +68,14 @@ def table(folder: Path) -> str:
     return "\n".join(lines) + "\n"
 
 
+def joint_table(folder: Path) -> str:
+    """Return the table of the runs that lack several heuristics at once, in Markdown."""
+    lines = [JOINT_HEADER]
+    for algorithm in algorithms():
+        lines += joint_rows(algorithm, read(folder / f"ablations-together-{algorithm}.jsonl"))
+    return "\n".join(lines) + "\n"
+
+
 def main() -> int:
     """Make the runs that are missing, and print or write the table."""
     args = options().parse_args()
@@ -78,15 +86,16 @@ def main() -> int:
             out = raw_file(args.results, args.algorithm)
             if code := make_runs(missing(chosen(args.algorithm, args.only), args.algorithm, read(out)), out):
                 return code
-        generated = table(args.results)
+        tables = {"Heuristic": table(args.results), "Variant": joint_table(args.results)}
     except (ValueError, OSError) as error:
         print(error, file=sys.stderr)
         return 2
     if args.page:
-        page = re.sub(r"(?m)^\| Heuristic .*\n(\|.*\n)*", lambda _: generated, PAGE.read_text("utf-8"))
+        old_tables = rf"(?m)^\| ({'|'.join(tables)}) .*\n(\|.*\n)*"
+        page = re.sub(old_tables, lambda match: tables[match[1]], PAGE.read_text("utf-8"))
         PAGE.write_text(page, "utf-8")
     else:
-        print(generated, end="")
+        print("\n".join(tables.values()), end="")
     return 0
 
 

@@ -154,9 +154,6 @@ class StoredTransitions(NamedTuple):
     inherited: Inherited | None = None
 
 
-Earlier = StoredTransitions
-
-
 class Prediction(NamedTuple):
     """The values (T, K) of K `signals` after consecutive steps: the `real` ones, and those that a model `predicted`.
 

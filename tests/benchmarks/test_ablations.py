@@ -13,7 +13,7 @@ from gala_mpi.settings.schema import flat_values
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     import ablate
-    from suite.ablation import Ablation, ablations_of, algorithms, gain_of, overridden, row
+    from suite.ablation import Ablation, ablations_of, algorithms, gain_of, joint_rows, overridden, row
     from suite.jobs import our_version
     from suite.tasks import TASKS_AND_PROBES
 
@@ -82,6 +82,15 @@ def test_a_row_claims_no_more_than_was_measured():
     assert "not measured" in row(ONE, "ppo", [*clear[:-1], replace(clear[-1], version="later")])
 
 
+def test_a_joint_row_has_every_seed_and_the_gain_with_all():
+    results = results_of(ONE, [1.0, 1.01], [0.0, 0.01])
+    with_all, without = joint_rows(
+        "ppo", [replace(run, label=run.label.replace("default", "with all")) for run in results]
+    )
+    assert with_all == "| PPO: with all | corridor 1.00, 1.01 |  |"
+    assert without.startswith("| PPO: without one | corridor 0.00, 0.01 | **+1.00** ± ")
+
+
 def test_a_timed_row_has_the_share_of_the_time():
     results = results_of(ONE, [1.0, 0.9], [0.9, 1.0])
     results = [replace(run, processor_s=seconds) for run, seconds in zip(results, [1, 2, 3, 6], strict=True)]
@@ -89,4 +98,5 @@ def test_a_timed_row_has_the_share_of_the_time():
 
 
 def test_the_page_has_the_table_of_the_raw_files():
-    assert ablate.table(ablate.RESULTS) in ablate.PAGE.read_text("utf-8"), "run benchmarks/learning/ablate.py --page"
+    for table in (ablate.table, ablate.joint_table):
+        assert table(ablate.RESULTS) in ablate.PAGE.read_text("utf-8"), "run benchmarks/learning/ablate.py --page"

@@ -18,6 +18,7 @@ from suite.results import Run
 # Among a run's settings, this key holds the constants that it overrides.
 CONSTANTS = "constants"
 HEADER = "| Heuristic | Reason | Mean score with it and without | Gain (95 % interval) |\n| --- | --- | --- | --- |"
+JOINT_HEADER = "| Variant | Score of each seed | Gain with all (95 % interval) |\n| --- | --- | --- |"
 TITLES = {"ppo": "PPO", "sac": "SAC", "model-based": "Model-based"}
 # The scores of each task's seeds, with a heuristic and without it.
 Scores = dict[str, tuple[list[float], list[float]]]
@@ -44,6 +45,8 @@ class Ablation:
     """Whether the heuristic is to save time, so that its row compares that too."""
     guard: bool = False
     """Whether its reason is a case that must not go wrong, so that it stays without a clear gain."""
+    jointly: bool = False
+    """Whether it stays without a clear gain of its own, because runs that lack several heuristics miss it."""
 
     def pairs(self, algorithm: str, version: str) -> Iterator[tuple[Run, Run]]:
         """Yield the runs with the heuristic and without it, for each seed and task."""
@@ -147,12 +150,37 @@ def row(ablation: Ablation, algorithm: str, results: Sequence[Run]) -> str:
     if ablation.budget_factor != 1:
         conditions.append(f"{ablation.budget_factor:g} x budget")
     gain, margin = gain_of(scores)
-    effect = f"**{gain:+z.2f}**" if gain > margin else f"{gain:+z.2f}"
-    effect += f" ± {margin:.2f}"
+    effect = f"{_signed(gain, margin)} ± {margin:.2f}"
     if ablation.timed:
         effect += f", in {time_share(measured(ablation, algorithm, results, 'processor_s')):.2f} of the time"
     elif gain < -margin:
         effect += ", harmful"
+    elif gain <= margin and ablation.jointly:
+        effect += ", [needed jointly](#switched-off-together)"
     elif gain <= margin:
         effect += ", a guard" if ablation.guard else ", unproven"
     return f"{start} {'; '.join(parts)} ({', '.join(conditions)}) | {effect} |"
+
+
+def joint_rows(algorithm: str, results: Sequence[Run]) -> Iterator[str]:
+    """Yield a row for each label of runs that lack several heuristics, with the score of every seed.
+
+    The gain of the runs "with all" is that on the tasks where both have several seeds.
+    """
+    scores: dict[str, dict[str, list[float]]] = {}
+    for run in sorted(results, key=lambda run: (run.label, run.task, run.seed)):
+        scores.setdefault(run.label, {}).setdefault(run.task, []).append(run.score)
+    with_all = scores.get("with all", {})
+    for label, tasks in scores.items():
+        cells = [f"{task} {', '.join(f'{score:z.2f}' for score in seeds)}" for task, seeds in tasks.items()]
+        pairs = {task: (with_all.get(task, []), seeds) for task, seeds in tasks.items()}
+        pairs = {task: both for task, both in pairs.items() if min(map(len, both)) > 1}
+        effect = ""
+        if pairs and tasks is not with_all:
+            gain, margin = gain_of(pairs)
+            effect = f"{_signed(gain, margin)} ± {margin:.2f}"
+        yield f"| {TITLES[algorithm]}: {label} | {'; '.join(cells)} | {effect} |"
+
+
+def _signed(gain: float, margin: float) -> str:
+    return f"**{gain:+z.2f}**" if gain > margin else f"{gain:+z.2f}"

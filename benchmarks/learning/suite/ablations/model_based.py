@@ -11,6 +11,16 @@ FIXED_RATIO = {"replay_ratio": 1}
 SHARES = dict.fromkeys(("pendulum", "gantry", "gantry heater cstr cdr", "gantry pendulum"), 0.015)
 # The film and Cdr take far longer than the others, and the inverted pendulum either stands or falls.
 SEEDS = {"ks film": 5, "ks noisyheater cdr": 5, "gantry heater cstr cdr": 5, "invertedpendulum": 16}
+JOINTLY = {
+    "thorough fits",
+    "long rollouts",
+    "replayed errors",
+    "cost of doubt",
+    "weight on fine control",
+    "bounded rollouts",
+    "fading memories",
+    "exploration",
+}
 
 
 def experiment(name: str, reason: str, tasks: str, **switched_off: Any) -> Ablation:
@@ -18,7 +28,16 @@ def experiment(name: str, reason: str, tasks: str, **switched_off: Any) -> Ablat
     constants = {f"{HEURISTICS}.{field}": value for field, value in switched_off.items()}
     share = SHARES.get(tasks, 0.04)
     seeds = SEEDS.get(tasks, 8)
-    return Ablation(name, reason, tasks, constants=constants, given=FIXED_RATIO, budget_factor=share, seeds=seeds)
+    return Ablation(
+        name,
+        reason,
+        tasks,
+        constants=constants,
+        given=FIXED_RATIO,
+        budget_factor=share,
+        seeds=seeds,
+        jointly=name in JOINTLY,
+    )
 
 
 ABLATIONS = [
