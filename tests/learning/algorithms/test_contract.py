@@ -170,9 +170,10 @@ def test_it_obeys_the_rules_of_a_gpu(name, case):
 
 
 # The two defaults come first, and are run by every `make test`.
+# Classic PPO needs no job: its epochs are those of interleaved PPO under all-reduce, and it mixes as A2C does.
 DEFAULTS = ("ppo-interleaved", "sac")
 JOBS = [pytest.param(one, marks=pytest.mark.check) for one in DEFAULTS] + [
-    one for one in VARIANTS if one not in DEFAULTS
+    one for one in VARIANTS if one not in (*DEFAULTS, "ppo")
 ]
 
 
