@@ -321,9 +321,6 @@ class SolverLaunch:
         self.pool.release()
 
 
-Launch = SolverLaunch
-
-
 def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
     """Find the ranks of `world` that belong to a solver, by the roll call. Collective."""
     answers = bytearray(ROLL_CALL.size * world.size)

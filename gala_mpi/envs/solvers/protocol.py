@@ -130,7 +130,7 @@ def message(kind: MessageType, body: bytes = b"", version: int = REQUEST_VERSION
 def other_version(version: int) -> str:
     """Say that a solver was built for another protocol, and what to do."""
     return (
-        f"uses protocol version {version}, and this gala-mpi {VERSION}; rebuild it with the library in "
+        f"uses protocol version {version}, but this gala-mpi needs {VERSION}; rebuild it with the library in "
         "`gala-mpi --solver-dir`"
     )
 
