@@ -25,13 +25,14 @@ from typing import Any
 import numpy as np
 
 from gala_mpi.envs.instance import SimulatorPlacement, folder_path, keeping_globals, seed_at_start
-from gala_mpi.envs.kinds.kind import Env, Group, Kind, find_wrapper, make_wrapped, training_conditions
+from gala_mpi.envs.kinds.kind import Group, Kind, find_wrapper, make_wrapped, training_conditions
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.layout import check_same_spaces, spaces_of
-from gala_mpi.envs.serial_vector import SerialVectorEnv
-from gala_mpi.envs.simulators import RankSimulators, Simulators, Step
+from gala_mpi.envs.serial_vector import Env, SerialVectorEnv
+from gala_mpi.envs.simulators import RankSimulators, Simulators
 from gala_mpi.envs.spaces import Array, SpaceError
+from gala_mpi.envs.steps import Step
 from gala_mpi.envs.supervisor import Background, Restarts, Supervisor
 from gala_mpi.envs.vector import RowVectorEnv, SharedStateError
 from gala_mpi.envs.workers.reaper import own_reaper, private_folder

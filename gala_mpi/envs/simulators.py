@@ -25,6 +25,8 @@ from gala_mpi.envs.vector import LARGEST_REWARD, Info, LearningRules, RowVectorE
 from gala_mpi.envs.wrappers import FIX_THE_ORDER, WrapperInfo
 from gala_mpi.user_code import SimulatorError, note_progress
 
+__all__ = ["Camera", "Episode", "Layer", "RankSimulators", "Simulators", "Step", "find_layer"]
+
 
 class Simulators(Protocol):
     """N rows of simulators, as they are or behind a `Layer`. Each vector environment is a group, which steps by itself.
