@@ -26,7 +26,7 @@ REUSING = """
 import gala_mpi
 gala_mpi.train("untidy:Follow", total_steps=512, record_transitions=True, out="ppo")
 gala_mpi.evaluate("ppo", "untidy:Follow", episodes=8, record_transitions="played")
-sac = dict(algorithm="sac", total_steps=8, replay_ratio=1, cautious_steps=0)
+sac = dict(algorithm="sac", total_steps=8, replay_ratio=1)
 judged = dict(eval_every=8, eval_greedy=True, eval_episodes=30)
 gala_mpi.train("untidy:Follow", **sac, replay_from=["ppo", "played"], **judged, out="sac")
 sac.update(total_steps=40, learning_starts=0, simulators=2)
