@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
     from torch import nn
 
-    from gala_mpi.envs.simulators import Episode
+    from gala_mpi.envs.steps import Episode
     from gala_mpi.settings import TrainConfig
     from gala_mpi.timing import Stopwatch
     from gala_mpi.train.communication import Communication

@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gala_mpi.envs.simulators import Episode
+from gala_mpi.envs.steps import Episode
 from gala_mpi.episode_means import ENOUGH_EPISODES, RecentEpisodes
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line

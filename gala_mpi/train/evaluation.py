@@ -82,7 +82,7 @@ class PeriodicEvaluation(Callback, ABC):
                 self._score(snapshot, total_steps, episodes)
 
     def _score(self, snapshot: Checkpoint, total_steps: int, episodes: list[EvaluatedEpisode]) -> None:
-        """Record an evaluation, keep its policy if it is the best, and tell the callbacks."""
+        """Record an evaluation, keep its policy if it is the best, and call the callbacks."""
         environment = self._config.environment
         recorder = self._trainer.recorder
         checkpointer = self._trainer.checkpointer

@@ -16,8 +16,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from gala_mpi.control.controllers import BatchController
-from gala_mpi.envs.simulators import Layer, Simulators, Step
+from gala_mpi.envs.simulators import Layer, Simulators
 from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.steps import Step
 from gala_mpi.evaluation.episodes import EvaluatedEpisode, run_joined_episode
 from gala_mpi.settings.environment import info_keys
 from gala_mpi.train.rank_state import RolloutAbandonedError
@@ -115,7 +116,7 @@ class OwnSimulator(Layer):
         raise ValueError("the state of a simulator that also evaluates cannot be restored")
 
     def _begins_episode(self, step: Step) -> bool:
-        # Of several agents, some may begin anew while the episode goes on.
+        # Of several agents, some may begin anew while the episode continues.
         return bool(step.over.all()) and not self._inner.oldest_episode
 
     def _run_requests(self, first: Array) -> Array | None:

@@ -22,8 +22,9 @@ from gala_mpi.envs.simulators import Layer
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.envs.simulators import Episode, Simulators, Step
+    from gala_mpi.envs.simulators import Simulators
     from gala_mpi.envs.spaces import Array
+    from gala_mpi.envs.steps import Episode, Step
     from gala_mpi.mpi.waiting import Watchdog
     from gala_mpi.settings import TrainConfig
 

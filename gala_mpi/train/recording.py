@@ -34,7 +34,7 @@ from gala_mpi.warning_log import Entry
 if TYPE_CHECKING:
     import torch
 
-    from gala_mpi.envs.simulators import Episode
+    from gala_mpi.envs.steps import Episode
     from gala_mpi.gossip.exchange import Exchange
     from gala_mpi.gossip.parameters import FlatParameters
     from gala_mpi.train.run_table import RunTable

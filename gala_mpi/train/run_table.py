@@ -23,7 +23,7 @@ from gala_mpi.settings.environment import info_keys
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from gala_mpi.envs.simulators import Episode
+    from gala_mpi.envs.steps import Episode
 
 STOP = 2
 DIVERGED = 4

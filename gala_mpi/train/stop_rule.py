@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from gala_mpi.envs.simulators import Episode
+from gala_mpi.envs.steps import Episode
 from gala_mpi.learning.algorithm import Algorithm, Loop
 from gala_mpi.runs.lease import Lease
 from gala_mpi.settings import RunConfig

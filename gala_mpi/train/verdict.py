@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import find_kind
-from gala_mpi.envs.simulators import Episode
+from gala_mpi.envs.steps import Episode
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.choice import choose
 from gala_mpi.files import first_line, read_file
@@ -39,7 +39,6 @@ from gala_mpi.train.stop_rule import StopRule
 from gala_mpi.units import format_count
 
 if TYPE_CHECKING:
-    from gala_mpi.envs.simulators import Episode
     from gala_mpi.settings import TrainConfig
     from gala_mpi.train.callbacks import TrainingState
     from gala_mpi.train.run_table import Overview, RunTable
@@ -226,7 +225,7 @@ def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
 def conclude(
     result: TrainResult, info: RunInfo, *, stages: ReturnStages, sums: npt.NDArray[np.float64], ranks: int, update: int
 ) -> list[str]:
-    """Judge the run, store the verdict, and return the lines that tell it. Only the logging rank calls this.
+    """Judge the run, store the verdict, and return the lines that report it. Only the logging rank calls this.
 
     If the run has fallen, the policy of its best stage becomes the best checkpoint, unless that has a higher return.
 

@@ -63,21 +63,21 @@ import os, signal, sys, time
 from functools import partial
 from gala_mpi import Callback
 from gala_mpi.cli import main as cli
-under_mpi = cli._beside_solvers
+under_mpi = cli.under_mpi
 class Late(Callback):
     def on_start(self, state):
         time.sleep(2 * (state.rank == 1))
-def before_mpi(name, args, run, at_end):
+def before_mpi(name, run, at_end):
     if os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK")) == "1":
         assert "mpi4py.MPI" not in sys.modules
         os.kill(os.getpid(), signal.SIGINT)
         print("signalled", flush=True)
-    def late(args, comm):
+    def late(world):
         from gala_mpi.cli import train as command
         command.run = partial(command.run, callbacks=[Late()])
-        return run(args, comm)
-    return under_mpi(name, args, late, at_end)
-cli._beside_solvers = before_mpi
+        return run(world)
+    return under_mpi(name, late, at_end)
+cli.under_mpi = before_mpi
 sys.exit(cli.train(sys.argv[1:]))
 """
 

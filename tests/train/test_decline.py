@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from gala_mpi.envs.simulators import Episode
+from gala_mpi.envs.steps import Episode
 from gala_mpi.episode_means import RecentEpisodes, pooled
 from gala_mpi.settings.files import load_preset
 from gala_mpi.train.verdict import DeclineWarning, remedies

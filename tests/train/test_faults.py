@@ -46,7 +46,7 @@ from gala_mpi.cli import main as cli
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.envs import simulators as environments
 from gala_mpi.train import shutdown
-step, calls, wall = environments.Simulators.step, [], time.time
+step, calls, wall = environments.RankSimulators.step, [], time.time
 fault = sys.argv.pop(1)
 class Broken:
     def __init__(self, env):
@@ -90,7 +90,7 @@ def faulty(self, *args):
         # The rest of the run only waits for its time limit.
         time.sleep(0.005)
     return step(self, *args)
-environments.Simulators.step = faulty
+environments.RankSimulators.step = faulty
 sys.exit(cli.train(sys.argv[1:]))
 """
 

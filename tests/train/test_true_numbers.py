@@ -13,7 +13,7 @@ from gala_analysis.curves import curves
 from gala_analysis.report import findings, learning, verdicts
 from gala_analysis.runs import read_run
 from gala_mpi.diagnostics.watch.observer import Observer
-from gala_mpi.envs.simulators import Step
+from gala_mpi.envs.steps import Step
 from gala_mpi.evaluation import episodes
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read, read_checkpoint_metadata
@@ -21,7 +21,7 @@ from gala_mpi.runs.checkpoint import BEST, CheckpointFolder, read, read_checkpoi
 PROGRAM = """
 import json, shutil, gala_mpi
 from mpi4py import MPI
-from gala_mpi.envs.simulators import Step
+from gala_mpi.envs.steps import Step
 from gala_mpi.learning.policies.normalisation import Normaliser
 from gala_mpi.evaluation import episodes
 from gala_mpi.train.rank_state import Position

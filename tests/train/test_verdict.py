@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from gala_mpi.envs.simulators import Episode
+from gala_mpi.envs.steps import Episode
 from gala_mpi.runs.checkpoint import BEST, read_checkpoint_metadata
 from gala_mpi.runs.trend import best_before_fall
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
