@@ -409,11 +409,11 @@ class SACKernel:
 
     def of_critics(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
         """See `SACAutograd.of_critics`."""
-        return _learning.sac_gradient(self._networks, False, batch, noise, (*weights, 0.0))
+        return _learning.sac_gradient(self._networks, False, batch, noise, weights)
 
     def of_actor(self, batch: Batch, noise: Array, weights: Weights) -> tuple[float, float]:
         """See `SACAutograd.of_actor`."""
-        return _learning.sac_gradient(self._networks, True, batch, noise, (*weights, 0.0))
+        return _learning.sac_gradient(self._networks, True, batch, noise, weights)
 
 
 def gradients_for(model: Model, targets: torch.Tensor) -> SACAutograd | SACKernel:

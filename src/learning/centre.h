@@ -1,4 +1,4 @@
-/* One pass over a layer's weight for centred gradients: see learning/algorithms/a2c/centring.py. */
+/* One pass over a layer's weight for centred gradients: see learning/pixels/gradient_centring.py. */
 #ifndef GALA_MPI_CENTRE_H
 #define GALA_MPI_CENTRE_H
 

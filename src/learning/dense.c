@@ -182,7 +182,7 @@ static float log_prob(const struct dense *policy, size_t n, float *out, const vo
 }
 
 /* After `log_prob`: the loss's gradient into `out`, of its derivatives by that and by the entropy, which it returns.
- * Python: `entropy` in a2c/losses.py and ppo/losses.py, and `action_size` in the latter. */
+ * Python: `entropy` in a2c.py and ppo.py, and `action_size` in the latter. */
 static float differentiate(const struct dense *policy, size_t n, float *out, const void *actions, size_t row,
                            float by_log_prob, float by_entropy, float action_penalty, float *grad)
 {
@@ -233,7 +233,7 @@ static void sample(const struct dense *policy, size_t n, const float *out, const
 }
 
 /* Adds a row to the policy's terms of the loss; returns the derivative by its log-probability.
- * Python: `policy_loss` in a2c/losses.py; `policy_loss` and `kl_divergence` in ppo/losses.py. */
+ * Python: `policy_loss` in a2c.py; `policy_loss` and `kl_divergence` in ppo.py. */
 static float surrogate(const struct minibatch *batch, size_t row, float now, const struct loss *loss, double *terms)
 {
     float weight = loss->weight, clip = loss->clip_range, advantage = weight * batch->advantages[row];
@@ -300,7 +300,7 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
         }
         backward(policy, actor, count, out, grad, scratch + room, scratch + 2 * room);
         out = forward(policy, critic, n, scratch);
-        /* Python: `value_loss` in a2c/losses.py and ppo/losses.py. */
+        /* Python: `value_loss` in a2c.py and ppo.py. */
         for (size_t r = 0; r < count; r++) {
             float error = out[r] - batch->returns[rows[r]];
             terms[VALUE_LOSS] += weight * error * error;

@@ -34,8 +34,8 @@ struct minibatch {
 };
 
 /* Each valid row counts `weight` times. A negative `clip_range` selects A2C's loss, which reads no log_probs.
- * The references are in gala_mpi/learning/algorithms: `total_loss` in ppo/losses.py, whose `Coefficients` follow
- * `weight` here, and `actor_critic_loss` in a2c/losses.py. tests/learning/test_references.py compares with them. */
+ * The references are in gala_mpi/learning: `total_loss` in ppo.py, whose `Coefficients` follow
+ * `weight` here, and `actor_critic_loss` in a2c.py. tests/learning/test_references.py compares with them. */
 struct loss {
     float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty;
 };

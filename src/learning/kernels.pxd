@@ -41,7 +41,7 @@ cdef extern from "kernels.h":
         const float *data
         const float *targets
         float *grad
-        float temperature, entropy_baseline, target_pessimism, actor_pessimism, action_penalty
+        float temperature, entropy_baseline, target_pessimism, actor_pessimism
     struct replayed:
         size_t count
         const float *observations

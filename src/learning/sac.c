@@ -74,7 +74,7 @@ static void judge(const struct sac *sac, struct block *block, const float *data)
     }
 }
 
-/* `losses.pessimistic_value` */
+/* `sac.pessimistic_value` */
 static float pessimistic_value(float first, float second, float pessimism)
 {
     return 0.5f * (first + second - pessimism * fabsf(first - second));
@@ -90,17 +90,17 @@ void sac_critics(const struct sac *sac, const struct replayed *batch, double mea
         act(sac, &block, batch->next_observations, batch->noise);
         judge(sac, &block, sac->targets);
         for (size_t r = 0; r < block.count; r++) {
-            /* `losses.soft_value` */
+            /* `sac.soft_value` */
             float value = pessimistic_value(block.values[0][r], block.values[1][r], sac->target_pessimism);
             value -= sac->temperature * (block.log_probs[r] + sac->entropy_baseline);
-            /* `losses.bellman_target` */
+            /* `sac.bellman_target` */
             targets[r] = batch->rewards[first + r] + batch->discounts[first + r] * value;
         }
         gather(&block, block.features, batch->observations, block.actor);
         gather(&block, block.components, batch->actions, block.actions);
         judge(sac, &block, sac->data + begin);
         for (size_t c = 0, at = begin; c < 2; c++, at += each) {
-            /* `losses.critic_loss`. Its derivative replaces each value. */
+            /* `sac.critic_loss`. Its derivative replaces each value. */
             for (size_t r = 0; r < ROWS; r++) {
                 float value = r < block.count ? block.values[c][r] : 0.0f;
                 float error = r < block.count ? value - targets[r] : 0.0f;
@@ -124,7 +124,7 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
         float warmth[ROWS];
         act(sac, &block, batch->observations, batch->noise);
         judge(sac, &block, sac->data + begin);
-        /* `losses.actor_loss`, without the action penalty. Its derivative replaces each value. */
+        /* `sac.actor_loss`. Its derivative replaces each value. */
         for (size_t r = 0; r < ROWS; r++) {
             float first_value = block.values[0][r], second_value = block.values[1][r];
             float tilt = sac->actor_pessimism * (float)((first_value > second_value) - (first_value < second_value));
@@ -141,11 +141,8 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
         for (size_t i = 0; i < half; i++) {
             float action = block.actions[i], bounded = block.outputs[half + i];
             float by_action = block.critics[0][seen + i] + block.critics[1][seen + i];
-            /* `losses.action_penalty`, whose derivative is the pull. */
-            float mean = block.outputs[i] - block.deviations[i], pull = warmth[i % ROWS] * sac->action_penalty * mean;
             float by_sample = by_action * (1.0f - action * action) + 2.0f * warmth[i % ROWS] * action;
-            means[0] += 0.5f * pull * mean;
-            block.outputs[i] = by_sample + pull;
+            block.outputs[i] = by_sample;
             float by_log_std = by_sample * block.deviations[i] - warmth[i % ROWS];
             block.outputs[half + i] = by_log_std * LOG_STD_REACH * (1.0f - bounded * bounded);
         }

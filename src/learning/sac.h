@@ -25,8 +25,8 @@ struct sac {
     struct perceptron actor, critic;
     const float *data, *targets;
     float *grad;
-    /* `losses.Weights` */
-    float temperature, entropy_baseline, target_pessimism, actor_pessimism, action_penalty;
+    /* `sac.Weights` */
+    float temperature, entropy_baseline, target_pessimism, actor_pessimism;
 };
 
 /* `count` rows of each. `noise` has a standard normal number for each component of each action. */
