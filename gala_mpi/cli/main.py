@@ -123,7 +123,7 @@ def _start_training(name: str, args: list[str]) -> int:
 
     # Before all that takes long: a job may be preempted while it loads its libraries, and others wait in MPI's start
     # for a rank that an exception ends there.
-    with heard_by(stop, speaks=is_first_process()):
+    with heard_by(stop, is_logging_rank=is_first_process()):
         return under_mpi(name, lambda world: on_learners(args, world, at_end, run), at_end)
 
 

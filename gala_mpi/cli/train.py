@@ -206,5 +206,5 @@ def run(
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:
         restore_exit()
-        leave(code, speaks=started.speaks)
+        leave(code, is_logging_rank=started.is_logging_rank)
     return code

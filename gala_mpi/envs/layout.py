@@ -115,7 +115,7 @@ def read_layout(simulators: Simulators, config: EnvironmentConfig) -> Layout:
     }
 
 
-def spaces_of(simulators: Simulators) -> dict[str, object]:
+def list_spaces(simulators: Simulators) -> dict[str, object]:
     """Return, by name, what must be equal for one policy to act in two environments."""
     return {
         "observation space": simulators.observations.space,
@@ -125,8 +125,8 @@ def spaces_of(simulators: Simulators) -> dict[str, object]:
 
 
 def check_same_spaces(simulators: Simulators, expected: dict[str, object], whose: str) -> None:
-    """Raise ConfigError unless the simulators have what `spaces_of` gave for `whose`."""
-    for name, own in spaces_of(simulators).items():
+    """Raise ConfigError unless the simulators have what `list_spaces` gave for `whose`."""
+    for name, own in list_spaces(simulators).items():
         if own != expected[name]:
             here, there = (" ".join(f"{one!s:.120}".split()) for one in (own, expected[name]))
             raise ConfigError.because("env", f"its {name} is {here}, but {whose} has {there}; make them the same")

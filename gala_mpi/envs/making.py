@@ -28,7 +28,7 @@ from gala_mpi.envs.instance import SimulatorPlacement, folder_path, keeping_glob
 from gala_mpi.envs.kinds.kind import Group, Kind, find_wrapper, make_wrapped, training_conditions
 from gala_mpi.envs.kinds.kind import MakeEnv as MakeEnv
 from gala_mpi.envs.kinds.registry import find_kind
-from gala_mpi.envs.layout import check_same_spaces, spaces_of
+from gala_mpi.envs.layout import check_same_spaces, list_spaces
 from gala_mpi.envs.serial_vector import Env, SerialVectorEnv
 from gala_mpi.envs.simulators import RankSimulators, Simulators
 from gala_mpi.envs.spaces import Array, SpaceError
@@ -462,7 +462,7 @@ def compare_spaces(run: TrainConfig, make: MakeEnv) -> None:
         try:
             own = in_condition(single, condition)
             with keeping_globals(), contextlib.closing(make_simulators(own, 1, make, stream=stream)) as made:
-                expected = expected or spaces_of(made)
+                expected = expected or list_spaces(made)
                 check_same_spaces(made, expected, conditions[0].name)
         except ConfigError as error:
             raise condition.refusal(str(error).removeprefix("--env: ")) from error

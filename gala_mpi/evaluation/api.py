@@ -35,7 +35,7 @@ from gala_mpi.evaluation.results import Evaluation, conclude, store_warnings
 from gala_mpi.evaluation.runner import JobRunner
 from gala_mpi.learning.policies.networks import Policy, forbid
 from gala_mpi.runs.datasets.replay import check_unused
-from gala_mpi.runs.json_files import read_description
+from gala_mpi.runs.json_files import read_space_description
 from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings.env_kwargs import as_keyword
 from gala_mpi.user_code import PROVIDED, provide, withdraw
@@ -406,7 +406,9 @@ def load_policy(
         base_controller=base_controller,
     ) as given:
         options = RunOptions(**given)
-        stored = not options.names_environment and options.run.is_dir() and read_description(options.run) is not None
+        stored = (
+            not options.names_environment and options.run.is_dir() and read_space_description(options.run) is not None
+        )
         config = configuration(options, keywords=True, environment=not stored)
         (learned,) = find(options.run, one_policy(policy), config)
         if stored:

@@ -26,7 +26,7 @@ from gala_mpi.control.policy_view import DeployedController
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.instance import SimulatorPlacement, save_globals, seed_at_start
 from gala_mpi.envs.kinds.registry import find_kind
-from gala_mpi.envs.layout import adopt, check_same_spaces, read_layout, spaces_of
+from gala_mpi.envs.layout import adopt, check_same_spaces, list_spaces, read_layout
 from gala_mpi.envs.making import MakeEnv, check_environment, make_one, make_simulators, refused
 from gala_mpi.envs.simulators import RankSimulators, Simulators, Step
 from gala_mpi.envs.spaces import Array
@@ -161,7 +161,7 @@ class FreshSimulators:
             self.current.supervisor.restarts = own_restarts
         adopt(self.current, self._config, layout, "its first instance")
         if has_other_settings:
-            check_same_spaces(self.current, spaces_of(old), "the first condition")
+            check_same_spaces(self.current, list_spaces(old), "the first condition")
         self.has_failed = False
 
     def close(self) -> None:

@@ -31,9 +31,9 @@ from gala_mpi.runs.checkpoint import ranks_with_checkpoints
 from gala_mpi.runs.json_files import (
     CONTROLLER_FILE,
     SPACES_FILE,
-    read_description,
     read_digests,
     read_signals,
+    read_space_description,
     read_spaces,
     unreadable,
 )
@@ -124,7 +124,7 @@ def place_simulators(run: Path | None, config: TrainConfig, seed: int, before: i
 def stored_spaces(run: Path, config: TrainConfig) -> tuple[Observations, Actions]:
     """Read the spaces of a run that has stored them, without masks, and with their signals. Raises UsageError."""
     try:
-        observation_space, action_space = spaces_from(read_description(run))
+        observation_space, action_space = spaces_from(read_space_description(run))
         observations = Observations.of(observation_space)
         actions = Actions.of(action_space, scaled=config.environment.scale_actions)
     except ValueError as error:

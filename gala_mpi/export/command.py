@@ -23,7 +23,7 @@ from gala_mpi.errors import EXIT_OK, ConfigError, at_home
 from gala_mpi.evaluation.options import ANONYMOUS, RUN, RunOptions, configuration
 from gala_mpi.evaluation.parameters import AUTO, MEMBERS, find, refuse_unfit
 from gala_mpi.export.destination import NAME, Export, ExportedFiles, check_destinations, write_exports
-from gala_mpi.runs.json_files import SIGNALS_FILE, read_description, read_signals
+from gala_mpi.runs.json_files import SIGNALS_FILE, read_signals, read_space_description
 from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.settings.schema import above_zero
@@ -168,7 +168,7 @@ def _uses_stored_spaces(options: ExportOptions, trained: EnvironmentConfig) -> b
     is_out_of_reach = find_kind(trained).traits.is_costly or any(
         ANONYMOUS.search(name) for option, name in trained.code if option != "--base-controller"
     )
-    return is_out_of_reach and not options.names_environment and read_description(options.run) is not None
+    return is_out_of_reach and not options.names_environment and read_space_description(options.run) is not None
 
 
 def _spaces_from_files(

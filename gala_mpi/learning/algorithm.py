@@ -101,7 +101,7 @@ class Context:
     peers: Peers = field(default_factory=Peers)
     loop: Loop = field(default_factory=Loop)
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
-    unattended: Simulators | None = None
+    unlocked_simulators: Simulators | None = None
     """The raw simulators, whose steps leave the loop's lock alone, so that they can run in the background."""
 
 

@@ -293,7 +293,7 @@ class Collection:
         self._agent = agent
         self._in_lockstep = in_lockstep
         self._locked = normalised.raw
-        self._unlocked = context.unattended or normalised.raw
+        self._unlocked = context.unlocked_simulators or normalised.raw
         self.row_type = transition_type(normalised.observations, normalised.actions)
         # A run has set the transcriber that stores the transitions. Outside a run there is none.
         self._transcriber = self._unlocked.transcriber or Transcriber(self.row_type, normalised.count)

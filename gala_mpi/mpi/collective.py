@@ -160,7 +160,7 @@ def alike_on_all_ranks(comm: Intracomm, make: Callable[[], tuple[T, dict[str, ob
     return made[0]
 
 
-def leave(code: int, *, speaks: bool) -> NoReturn:
+def leave(code: int, *, is_logging_rank: bool) -> NoReturn:
     """End the job without ranks that are lost: no collective call, MPI_Finalize included, would return.
 
     All others call it, once their files are closed.
@@ -170,7 +170,7 @@ def leave(code: int, *, speaks: bool) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     # One rank ends the job, lost processes that still exist too; a launcher may drop what it has not forwarded yet.
-    time.sleep(GRACE_S if speaks else 10 * GRACE_S)
+    time.sleep(GRACE_S if is_logging_rank else 10 * GRACE_S)
     # Should the library not return, for what a dead rank left locked, the process still ends.
     ending = threading.Timer(10 * GRACE_S, _native.exit_rank, (code,))
     ending.daemon = True

@@ -52,7 +52,7 @@ def read_spaces(run: Path) -> dict[str, list[str]] | None:
     return layout if any(layout.values()) else None
 
 
-def read_description(run: Path) -> Any:
+def read_space_description(run: Path) -> Any:
     """Read the JSON values that describe the run's spaces, unchecked; None if it has none. Raises UsageError."""
     return _read_spaces_file(run).spaces
 

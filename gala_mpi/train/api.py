@@ -78,7 +78,7 @@ def train(
         if not is_intracomm(comm):
             raise UsageError(f"comm: invalid value {comm!r}; expected an mpi4py intracommunicator that has this rank")
         stop = StopRequest()
-        stack.enter_context(heard_by(stop, interactive=world().size == 1, speaks=world().rank == 0))
+        stack.enter_context(heard_by(stop, interactive=world().size == 1, is_logging_rank=world().rank == 0))
         stack.enter_context(borrowed_process())
         stack.enter_context(output.logging_as(comm.rank, comm.size))
         watchdog = stack.enter_context(closing(Watchdog(f"[{comm.rank}/{comm.size}]")))
@@ -122,10 +122,10 @@ def _run(launch: Launch, comm: Intracomm, watchdog: Watchdog) -> TrainResult | E
     except BaseException:
         if comm.size > 1:
             # The others may wait for this rank, and MPI_Finalize for them.
-            atexit.register(leave, EXIT_ERROR, speaks=True)
+            atexit.register(leave, EXIT_ERROR, is_logging_rank=True)
         raise
     if launch.result is not None and launch.result.lost:
-        atexit.register(leave, code, speaks=launch.speaks)
+        atexit.register(leave, code, is_logging_rank=launch.is_logging_rank)
         return launch.result
     for report_code in launch.at_end:
         report_code(code)

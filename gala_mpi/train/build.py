@@ -247,7 +247,7 @@ def _build_around(
             poller=poller,
         ),
         stopwatch=stopwatch,
-        unattended=simulators,
+        unlocked_simulators=simulators,
     )
     algorithm = on_all_ranks(comm, lambda: within_memory(lambda: algorithm_class(config.learner.algorithm)(context)))
 

@@ -68,7 +68,7 @@ class Launch:
     """The result after `run`, on ranks that learn. If it has lost ranks, no collective call may follow."""
     error: BaseException | None = field(default=None, init=False)
     """The exception that has ended this rank's training, if one has."""
-    speaks: bool = field(default=False, init=False)
+    is_logging_rank: bool = field(default=False, init=False)
     """Whether this was the logging rank at the end."""
     _warnings: WarningLog = field(default_factory=WarningLog, init=False)
 
@@ -156,8 +156,8 @@ class Launch:
                 run_loop(trainer)
             self.result = result = shutdown.meet()
             self.error = shutdown.error
-            self.speaks = comm.rank == trainer.peers.run_table.logging_rank
-            if self.speaks:
+            self.is_logging_rank = comm.rank == trainer.peers.run_table.logging_rank
+            if self.is_logging_rank:
                 energy_j = [0.0, 0.0] if result.lost else shutdown.energy_j.tolist()
                 verdict = shutdown.judge(result)
                 self._announce(describe_end(trainer, result, nodes=nodes, energy_j=energy_j, verdict=verdict))

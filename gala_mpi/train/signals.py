@@ -41,7 +41,7 @@ class StopRequest:
 
 
 @contextlib.contextmanager
-def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = True) -> Iterator[None]:
+def heard_by(stop: StopRequest, *, interactive: bool = False, is_logging_rank: bool = True) -> Iterator[None]:
     """Turn SIGINT, SIGTERM, SIGHUP and SIGUSR1 into a request to stop. A second signal ends the process.
 
     SIGHUP and SIGUSR1 are left alone if they are ignored. Only the main thread can hear signals, so in another this
@@ -50,7 +50,7 @@ def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = Tru
     Args:
         stop: Is called with the name of the first signal.
         interactive: Whether a second SIGINT raises KeyboardInterrupt instead of ending the process.
-        speaks: Whether this process says so when the end after a SIGINT is slow to come.
+        is_logging_rank: Whether this process says so when the end after a SIGINT is slow to come.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -78,7 +78,7 @@ def heard_by(stop: StopRequest, *, interactive: bool = False, speaks: bool = Tru
                 with contextlib.suppress(BlockingIOError):
                     os.read(read_end, 4096)
                 os.set_blocking(read_end, True)
-                if speaks and signal.SIGINT in arrived and not _is_readable(read_end, ACKNOWLEDGE_AFTER_S):
+                if is_logging_rank and signal.SIGINT in arrived and not _is_readable(read_end, ACKNOWLEDGE_AFTER_S):
                     output.print_to_stderr(ACKNOWLEDGEMENT)
         os.close(read_end)
 

@@ -361,7 +361,7 @@ def in_groups(
         with watchdog.limit(SILENT_FOR_S + config.simulator_timeout_s, "the end: a rank did not arrive"):
             # A launcher may crash if a job is aborted while some ranks end (Open MPI 5.0.11).
             if not all(leaders.allgather(leader.end(code))):
-                leave(code, speaks=leaders.rank == 0)
+                leave(code, is_logging_rank=leaders.rank == 0)
             leader.end(code)
 
     at_end.append(end)

@@ -38,7 +38,7 @@ ENDS = "import time; from gala_mpi import _native, output; output.guard(); input
 LEAVES = (
     "import sys, types; from gala_mpi.mpi import collective; collective.GRACE_S = 0.01; "
     "sys.modules['gala_mpi.mpi.window'] = types.SimpleNamespace(abort=lambda code: time.sleep({})); "
-    "collective.leave(3, speaks=True)"
+    "collective.leave(3, is_logging_rank=True)"
 )
 
 

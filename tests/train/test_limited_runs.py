@@ -39,7 +39,7 @@ def runs(once):
     return once("limited", lambda folder: train_all(either(), 1, RUNS, folder, first=PATH))
 
 
-def spaces_of(run):
+def list_spaces(run):
     return Spaces.read(examine(next(iter(transition_files(run).values()))).about)
 
 
@@ -83,7 +83,7 @@ def test_another_limit_is_refused(runs, name, changes):
         check_same_policy(other, trained)
     with pytest.raises(ConfigError, match="--max-action-change"):
         check_changes(trained, other, runs / name)
-    spaces = spaces_of(runs / name)
+    spaces = list_spaces(runs / name)
     assert len(load(runs / name, spaces, 1000)[0]) == len(stored(runs / name))
     with pytest.raises(ConfigError, match="--max-action-change is 3 there"):
         load(runs / name, replace(spaces, max_action_change=changes), 1000)
@@ -99,7 +99,7 @@ def test_a_minari_dataset_keeps_the_limit(runs, tmp_path):
     from gala_mpi.runs.datasets.minari_writer import write_dataset
 
     write_dataset(runs / "corrected", tmp_path / "cart-v0")
-    spaces = spaces_of(runs / "corrected")
+    spaces = list_spaces(runs / "corrected")
     assert len(load(tmp_path / "cart-v0", spaces, 1000)[0]) == len(stored(runs / "corrected"))
     with pytest.raises(ConfigError, match="--max-action-change is 3 there"):
         load(tmp_path / "cart-v0", replace(spaces, max_action_change=(2.0,)), 1000)

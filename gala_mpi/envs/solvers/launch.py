@@ -317,7 +317,7 @@ class SolverLaunch:
         everywhere = bytearray(self.comm.size)
         agreement = self.comm.Iallgather(bytes([bool(stuck)]), everywhere)
         if not wait_until(agreement.Test, OTHERS_END_WITHIN_S) or any(everywhere):
-            leave(code, speaks=self.comm.rank == 0)
+            leave(code, is_logging_rank=self.comm.rank == 0)
         self.pool.release()
 
 
@@ -330,28 +330,32 @@ def _solver_ranks(world: MPI.Intracomm, timeout_s: float) -> list[int]:
         log.warning("some ranks have not joined after %g s; %s", WARN_AFTER_S, MISSING)
     left_s = timeout_s - WARN_AFTER_S if timeout_s > WARN_AFTER_S else timeout_s
     if not wait_until(call.Test, left_s + SPEAK_LATER_S * bool(world.rank)):
-        _refuse(f"some ranks have not joined within {timeout_s:g} s ({START_VARIABLE}); {MISSING}", speaks=True)
+        _refuse(
+            f"some ranks have not joined within {timeout_s:g} s ({START_VARIABLE}); {MISSING}", is_logging_rank=True
+        )
     roles = list(ROLL_CALL.iter_unpack(answers))
     solvers = [rank for rank, role in enumerate(roles) if role != roles[world.rank]]
-    speaks = roles.index(roles[world.rank]) == world.rank
+    is_logging_rank = roles.index(roles[world.rank]) == world.rank
     learners = world.size - len(solvers)
     for rank in solvers:
         magic, version, role = roles[rank]
         if (magic, role) != (MAGIC, SOLVER_RANK):
-            _refuse(f"world rank {rank} is neither this gala-mpi nor a solver; {MISSING}", speaks=speaks)
+            _refuse(
+                f"world rank {rank} is neither this gala-mpi nor a solver; {MISSING}", is_logging_rank=is_logging_rank
+            )
         if version != VERSION:
-            _refuse(f"the solver on world rank {rank} {other_version(version)}", speaks=speaks)
+            _refuse(f"the solver on world rank {rank} {other_version(version)}", is_logging_rank=is_logging_rank)
     # With --eval-every there is one instance more, which only the settings tell.
     with_one_more = any(len(solvers) % count == 0 for count in range(learners + 1, len(solvers) + 1, learners))
     if len(solvers) % learners and not with_one_more:
-        _refuse(describe_uneven_shares(learners, len(solvers)), speaks=speaks)
+        _refuse(describe_uneven_shares(learners, len(solvers)), is_logging_rank=is_logging_rank)
     return solvers
 
 
-def _refuse(reason: str, *, speaks: bool) -> NoReturn:
-    if speaks:
+def _refuse(reason: str, *, is_logging_rank: bool) -> NoReturn:
+    if is_logging_rank:
         output.print_to_stderr(f"gala-mpi: error: {reason}")
-    leave(EXIT_CONFIG, speaks=speaks)
+    leave(EXIT_CONFIG, is_logging_rank=is_logging_rank)
 
 
 @contextlib.contextmanager
@@ -376,5 +380,5 @@ def beside_solvers() -> Iterator[MPI.Intracomm]:
             raise
         # The solver, and perhaps other learners, would wait for this rank.
         log_error(error, launch.comm.rank, launch.comm.size)
-        leave(EXIT_ERROR, speaks=True)
+        leave(EXIT_ERROR, is_logging_rank=True)
     launch.end(EXIT_OK)
