@@ -75,7 +75,8 @@ def _intervals(table: JoinedTable, width_s: float) -> pd.DataFrame:
         drawn = rows.drop(columns=OTHERS, errors="ignore").astype(float)
         # Rows are unevenly spaced: a growth counts as often as it has updates.
         counts = drawn.notna().astype(float)
-        drawn[sums], counts[sums] = grown[sums], grown[sums].notna().mul(grown["update"], axis=0)
+        drawn[sums] = grown[sums]
+        counts[sums] = grown[sums].notna().mul(grown["update"], axis=0)
         drawn = drawn.add_prefix(f"{table.name}/")
         counts = counts.add_prefix(f"{table.name}/")
         if table.name == "updates":

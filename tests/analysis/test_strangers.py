@@ -66,7 +66,8 @@ def virtual(file: h5py.File, dtype: np.dtype) -> None:
 
 
 def external_data(file: h5py.File, dtype: np.dtype) -> None:
-    file.create_dataset("episodes", (1,), dtype, external=[("/etc/passwd", 0, dtype.itemsize)])
+    other = Path(file.filename).parent.parent / "other" / "rank-00000.h5"
+    file.create_dataset("episodes", (1,), dtype, external=[(str(other), 0, dtype.itemsize)])
 
 
 def matrix(file: h5py.File, dtype: np.dtype) -> None:
