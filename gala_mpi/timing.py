@@ -46,7 +46,7 @@ PARTS = {
     "backward": "the backward pass",
     "optimiser": "norm of the gradient, clip and step",
     "exchange": "posting and averaging parameters, or the all-reduce of gradients; waits included",
-    "status": "news of the other ranks, progress",
+    "status": "membership updates and progress",
     "record": "rows, sketches and flushes",
     "checkpoint": "writing checkpoints",
 }

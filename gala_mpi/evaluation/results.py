@@ -1,6 +1,6 @@
 """What an evaluation found: estimates, comparisons and caveats, and the files that keep them for the run's report.
 
-Intervals have a confidence of 95 %. `scipy.stats` takes 0.7 s to import, so only the functions that need it do so.
+Intervals have a confidence of 95 %. They do without `scipy.stats`, whose import would add 0.7 s to each evaluation.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from gala_mpi.runs.evaluations import (
 from gala_mpi.runs.json_files import EVAL_WARNINGS_FILE, add_eval_warnings
 from gala_mpi.runs.run_folder import read_run_id, trained_config
 from gala_mpi.runs.stored_settings import ATARI_TASK
+from gala_mpi.runs.trend import student_quantile
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.units import format_count
 from gala_mpi.user_code import is_nameless
@@ -58,9 +59,9 @@ class Estimate:
 
 def interquartile_mean(returns: Returns, axis: int = -1) -> Returns:
     """Average without the lowest and the highest quarter (Agarwal et al. 2021, arXiv:2108.13264)."""
-    from scipy import stats
-
-    means: Returns = stats.trim_mean(returns, 0.25, axis)
+    count = returns.shape[axis]
+    middle = np.arange(count // 4, count - count // 4)
+    means: Returns = np.sort(returns, axis).take(middle, axis).mean(axis)
     return means
 
 
@@ -75,7 +76,6 @@ def estimate(returns: Sequence[float], seed: int, distinct: int | None = None) -
     """Estimate the mean, median and interquartile mean of some returns, with percentile bootstrap intervals.
 
     If only some of the episodes are `distinct`, each resample has that many: a repetition is no further evidence.
-    SciPy's own bootstrap cannot draw fewer than it is given.
     """
     values = np.asarray(returns, np.float64)
     resamples = np.random.default_rng(seed).choice(values, (RESAMPLES, distinct or len(values)))
@@ -92,8 +92,6 @@ def difference(returns: Sequence[float], others: Sequence[float], distinct: int 
     It decides which of two is better, often from a few costly episodes. A bootstrap's would be too narrow then.
     If only some of the pairs are `distinct`, the interval is that of a sample of their number.
     """
-    from scipy import stats
-
     gains = np.asarray(returns, np.float64) - np.asarray(others, np.float64)
     mean = float(gains.mean())
     if len(gains) < 2:
@@ -102,7 +100,7 @@ def difference(returns: Sequence[float], others: Sequence[float], distinct: int 
         # Without the rounding errors of a mean, so that equal ends tell of it.
         return Estimate(float(gains[0]), float(gains[0]), float(gains[0]))
     freedom = (distinct or len(gains)) - 1
-    half_width = float(stats.t.ppf(0.975, freedom) * gains.std() / np.sqrt(freedom))
+    half_width = float(student_quantile(freedom) * gains.std() / np.sqrt(freedom))
     return Estimate(mean, mean - half_width, mean + half_width)
 
 

@@ -38,6 +38,8 @@ import fork_client
 from fork_client import NUMBER
 
 IMPORTED = ("torch", "gymnasium", "h5py", "rich.console", "safetensors.numpy", "gymnasium.envs.classic_control")
+# The first optimiser of torch and the first export import this, which takes as long as torch itself.
+IMPORTED += ("torch._dynamo",)
 # These need extras, which take long to import, or have parts that tests replace before the rest imports them.
 NOT_IMPORTED = ("__main__", "gala_mpi.export", "diagnostics.topology", "diagnostics.watch")
 NOT_IMPORTED += ("pettingzoo", "bench", "doctor", "datasets.minari", "plants.csv_file")
