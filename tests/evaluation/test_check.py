@@ -168,6 +168,10 @@ def test_sound_tasks_raise_no_alarm(args, monkeypatch):
     said = []
     monkeypatch.setattr(output, "say", said.append)
     monkeypatch.syspath_prepend(ROOT / "examples")
+    if "recall" not in args:
+        # The findings do not depend on the worker, which costs more than the steps.
+        laid_out = command._laid_out
+        monkeypatch.setattr(command, "_laid_out", lambda *args: replace(laid_out(*args), workers=0))
     command.check(parse_options("check", args.split()), Patient(), lambda: 0.0)
     assert "repeats   yes" in said[0]
     assert not warnings_of(said[0])

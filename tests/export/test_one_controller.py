@@ -56,6 +56,14 @@ def export(folder, out, *flags):
     return run_export([str(folder), *ENV, "--out", str(out), *flags])
 
 
+def exported_once(folder, name):
+    """The run's export, in a folder that the first call has the command make. Tracing takes seconds."""
+    out = folder.with_name(f"{folder.name}-{os.getpid()}") / name / "new" / name
+    if not out.exists():
+        export(folder, out)
+    return out.read_bytes()
+
+
 def corrects(folder):
     return "rigs:base" in RUNS[folder.name]
 
@@ -106,8 +114,7 @@ def in_predict_without_a_state(folder, _):
 
 
 def in_torch_format(name, folder, scratch):
-    export(folder, scratch / name)
-    data = (scratch / name).read_bytes()
+    data = exported_once(folder, name)
     if name.endswith(".onnx"):
         session = pytest.importorskip("onnxruntime").InferenceSession(data)
         call = partial(session.run, None)
@@ -299,10 +306,10 @@ def test_a_passed_state_leaves_no_state_inside(runs):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_export_makes_its_folder_and_replaces_only_its_own_files(runs, name, tmp_path):
-    out = tmp_path / "new" / "folder" / name
+    out = tmp_path / name
+    exported = exported_once(runs / "corrected", name)
+    out.write_bytes(exported)
     export(runs / "plain", out)
-    exported = out.read_bytes()
-    export(runs / "corrected", out)
     assert out.read_bytes() != exported
     # A plant that holds an export, uncompressed, is no export.
     with zipfile.ZipFile(out, "w") as archive:
