@@ -169,8 +169,6 @@ class History:
         size = self.layout.observation_size
         return side_by_side([self.layout.windows(states, rows[:, :size]), rows[:, size:]])
 
-    shown = observe
-
     def after(self, inputs: Rows, applied: Rows) -> Rows:
         """Return the states once the policy has answered these `inputs` with the actions (n, ...) in `applied`."""
         return self.layout.states(inputs[:, : self.layout.size], self.encode(applied))
