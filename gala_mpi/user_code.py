@@ -23,7 +23,7 @@ from gala_mpi import _native, output
 from gala_mpi.errors import ConfigError
 
 END_OF_PROCESS = os._exit
-"""The real one: a user's code finds another in its place, see `user_code`."""
+"""The real one: a user's code finds another in its place, see `UserCode`."""
 PROVIDED: dict[str, Callable[..., Any]] = {}
 PROGRESS: Any = types.SimpleNamespace(calls=0)
 """`calls` grows with each call of a simulator, and while we wait for one under a deadline of its own."""
@@ -77,9 +77,6 @@ class UserCode:
             raise EndedProgramError(f"{self.name()} would have ended the program ({kind_and_text(error)})") from error
         if not isinstance(error, SimulatorError):
             error.add_note(f"({self.name()})")
-
-
-user_code = UserCode
 
 
 def note_progress() -> None:
@@ -155,7 +152,7 @@ def import_named(setting: str, value: str, module: str) -> Any:
         if (here := os.getcwd()) not in sys.path:  # noqa: PTH109
             sys.path.append(here)
     try:
-        with user_code(lambda: f"the import of {module}"):
+        with UserCode(lambda: f"the import of {module}"):
             return importlib.import_module(module)
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):

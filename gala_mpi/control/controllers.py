@@ -33,7 +33,7 @@ from gala_mpi.envs.instance import save_globals, seed_globals
 from gala_mpi.envs.spaces import KINDS, Actions, Array, Observations
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError
-from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
+from gala_mpi.user_code import EndedProgramError, UserCode, import_named, provided, summary
 
 ControllerCode = Callable[..., Any]
 BASE_SETTING = "base_controller"
@@ -176,7 +176,7 @@ class UserController:
     @contextlib.contextmanager
     def _running(self, failure: str) -> Iterator[None]:
         try:
-            with user_code(lambda: f"the controller {self._name}"):
+            with UserCode(lambda: f"the controller {self._name}"):
                 yield
         except Exception as error:
             cause = error.__cause__ if isinstance(error, EndedProgramError) and error.__cause__ else error

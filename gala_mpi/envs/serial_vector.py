@@ -41,7 +41,7 @@ from gala_mpi.envs.vector import (
 )
 from gala_mpi.envs.wrappers import WrapperInfo, claim, iterate_layers, release
 from gala_mpi.errors import ConfigError
-from gala_mpi.user_code import SimulatorError, note_progress, summary, user_code
+from gala_mpi.user_code import SimulatorError, UserCode, note_progress, summary
 
 Env = gymnasium.Env[Any, Any]
 # In the place of a simulator that was closed, and could not be made again.
@@ -113,7 +113,7 @@ class SerialVectorEnv(RowVectorEnv):
         note_progress()
         try:
             instance = self._site.instance(self._first + index, restarts)
-            with making(instance) as made, user_code(lambda: f"making {name}"):
+            with making(instance) as made, UserCode(lambda: f"making {name}"):
                 env = self._makers[index]()
                 self._knows_instance |= made.asked
                 claim(env, self)
@@ -305,7 +305,7 @@ class SerialVectorEnv(RowVectorEnv):
     def picture(self) -> tuple[Array, float | None]:
         """Return what the first simulator renders, and its frames per second. Raises SimulatorError."""
         try:
-            with user_code(lambda: "rendering a simulator"):
+            with UserCode(lambda: "rendering a simulator"):
                 return np.asarray(self.envs[0].render()), self.envs[0].metadata.get("render_fps")
         except SimulatorError:
             raise
@@ -328,7 +328,7 @@ class SerialVectorEnv(RowVectorEnv):
     def _close(self, index: int) -> None:
         note_progress()
         release(self.envs[index], self)
-        with user_code(lambda: f"closing {self._name(index)}"):
+        with UserCode(lambda: f"closing {self._name(index)}"):
             self.envs[index].close()
 
     def _room(self) -> tuple[Array, Info]:

@@ -109,7 +109,7 @@ class Watchdog:
         # It prints the stack of a process that ends by SIGABRT.
         if not self._had_faulthandler:
             faulthandler.enable(STDERR)
-        # By this one exits from within C do so, see `user_code`.
+        # By this one exits from within C do so, see `UserCode`.
         faulthandler.register(signal.SIGRTMAX, STDERR, all_threads=False)
         _native.running_s()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)

@@ -45,7 +45,7 @@ from gala_mpi.mpi.window import MpiError, library_version, may_call_from_threads
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.preflight import thread_level
 from gala_mpi.train.signals import StopRequest, hear_again
-from gala_mpi.user_code import SimulatorError, summary, user_code
+from gala_mpi.user_code import SimulatorError, UserCode, summary
 from gala_mpi.warning_log import Entry, WarningLog, note
 
 MAKE = "make"
@@ -315,7 +315,7 @@ def _made(copies: Copies, call: SolverCall, comm: MPI.Intracomm) -> bool:
             check_environment(*call.args)
         elif call.simulator == 0 and (seed := call.options.get("seed")) is not None:
             seed_globals(seed, comm.rank)
-        with own_reaper(), user_code(lambda: str(call)):
+        with own_reaper(), UserCode(lambda: str(call)):
             copies.make(call)
     except Exception as error:
         comm.send(

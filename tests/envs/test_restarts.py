@@ -29,7 +29,7 @@ from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, PolicyConfig
 from gala_mpi.settings.env_kwargs import keyword
 from gala_mpi.settings.files import read_config
-from gala_mpi.user_code import EndedProgramError, SimulatorError, provide, user_code, withdraw
+from gala_mpi.user_code import EndedProgramError, SimulatorError, UserCode, provide, withdraw
 
 KEYS = ("flow.drag", "early", "text")
 
@@ -210,7 +210,7 @@ def test_folders_are_made_on_demand_and_temporary_without_a_run(tmp_path):
     assert folder.is_dir() and folder.name == "eval-00003"
     simulators.close()
     assert not folder.parents[1].exists()
-    with pytest.raises(RuntimeError, match="constructor"), user_code(lambda: "a step"):
+    with pytest.raises(RuntimeError, match="constructor"), UserCode(lambda: "a step"):
         current_instance()
 
 

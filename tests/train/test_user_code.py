@@ -16,7 +16,7 @@ from conftest import SUPPORT, Mpi, finish, rank_process
 from long_runs import assert_closed
 
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
-from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, log_error, restore_exit, summary, user_code
+from gala_mpi.user_code import END_OF_PROCESS, EndedProgramError, UserCode, log_error, restore_exit, summary
 
 TRAIN = ("-m", "gala_mpi", "train", "--env", "tasks:Task-v0", "--simulators", "4")
 SHORT, LONG = ("--total-steps", "4000"), ("--total-steps", "1_000_000_000")
@@ -34,24 +34,24 @@ def doing(task: str, rank: int | None = None) -> dict[str, str]:
 )
 def test_what_would_end_the_program_is_an_error_that_names_the_place(error: BaseException) -> None:
     with pytest.raises(EndedProgramError, match=rf"simulator 3 would .*\({type(error).__name__}") as found:  # noqa: SIM117
-        with user_code(lambda: "simulator 3"):
+        with UserCode(lambda: "simulator 3"):
             raise error
     assert found.value.__cause__ is error
 
 
 def test_other_errors_stay_as_they_are_with_the_place_beside_them() -> None:
-    with pytest.raises(KeyError) as found, user_code(lambda: "simulator 3"):
+    with pytest.raises(KeyError) as found, UserCode(lambda: "simulator 3"):
         raise KeyError("level")
     assert found.value.__notes__ == ["(simulator 3)"]
     assert summary(found.value).startswith("KeyError: 'level', ") and f"{__file__}:" in summary(found.value)
 
 
 def test_the_end_of_a_process_is_an_error_within_and_its_own_without() -> None:
-    with pytest.raises(EndedProgramError), user_code(lambda: "simulator 0"):
+    with pytest.raises(EndedProgramError), UserCode(lambda: "simulator 0"):
         os._exit(0)
     restore_exit()
     assert os._exit is END_OF_PROCESS
-    with user_code(lambda: "simulator 0"):
+    with UserCode(lambda: "simulator 0"):
         # A child of fork, as multiprocessing makes them, ends as it means to.
         child = os.fork()
         if child == 0:
@@ -63,7 +63,7 @@ def test_the_end_of_a_process_is_an_error_within_and_its_own_without() -> None:
 def test_a_watchdog_ends_a_process_that_is_within(given: int, exit_code: int) -> None:
     code = (
         "import threading, time; from gala_mpi.user_code import user_code; import os\n"
-        "with user_code(lambda: 'x'):\n"
+        "with UserCode(lambda: 'x'):\n"
         f"    threading.Thread(target=lambda: os._exit({given})).start()\n"
         "    time.sleep(60)\n"
     )

@@ -13,7 +13,7 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from gala_mpi.envs.spaces import Space
 from gala_mpi.errors import ConfigError
-from gala_mpi.user_code import EndedProgramError, import_named, provided, summary, user_code
+from gala_mpi.user_code import EndedProgramError, UserCode, import_named, provided, summary
 
 
 def is_user_module(name: str) -> bool:
@@ -66,7 +66,7 @@ def make_user_module(
             torch.manual_seed(seed)
             given = provided(name)
             imported = None if given else import_named("network", name, module_name)
-            with user_code(lambda: f"making the network {name}"):
+            with UserCode(lambda: f"making the network {name}"):
                 module = (given or attrgetter(function)(imported))(space)
                 if not isinstance(module, nn.Module):
                     raise refuse(f"it gave {type(module).__name__}, not an nn.Module")
@@ -107,7 +107,7 @@ def find_flaw(module: nn.Module, shape: tuple[int, ...]) -> str:
     inputs = torch.rand(ROWS, *shape, generator=torch.Generator().manual_seed(0))
     modes = {part: part.training for part in module.modules()}
     try:
-        with torch.random.fork_rng(devices=[]), torch.enable_grad(), user_code(lambda: "checking the network"):
+        with torch.random.fork_rng(devices=[]), torch.enable_grad(), UserCode(lambda: "checking the network"):
             return _probe(module, inputs)
     except EndedProgramError:
         raise
