@@ -50,6 +50,7 @@ OTHERS = {
     *("solver-dir", "help-all"),
 }
 COMMANDS = {name: command for name, command in cli.COMMANDS.items() if name not in ("report", "inspect", "jobs")}
+SUITE = ROOT / "benchmarks" / "learning" / "suite" / "__main__.py"
 SOURCES = "gala_mpi|tests|jobs|containers|benchmarks|analysis|src|docs|examples"
 
 
@@ -97,6 +98,8 @@ def test_every_option_exists(page: Path) -> None:
     # A script's flag counts only on a page that names the script.
     for script in re.findall(r"((?:benchmarks|examples)/[\w/]+)\.(?:py|sh)", page.read_text("utf-8")):
         known |= options_in(*ROOT.glob(f"{script}*.py"), ROOT / "benchmarks" / "harness" / "host.py")
+    if "benchmarks/learning/suite" in page.read_text("utf-8"):
+        known |= options_in(SUITE)
     unknown = set(re.findall(r"(?<![\w-])--([a-z][a-z-]*[a-z])(?![\w-])", page.read_text("utf-8"))) - known
     assert not unknown, f"{page} names options that no command has; add those of other programs to OTHERS above"
 
@@ -269,11 +272,11 @@ def test_every_column_that_a_page_names_exists() -> None:
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
     "analysis.md": ("gala_mpi/train/resources.py", "gala_mpi/train/recording.py", "analysis/**/*.py"),
-    "base-controller.md": ("gala_mpi/control/controllers.py", "gala_mpi/evaluation/api.py"),
+    "base-controller.md": ("gala_mpi/control/*.py", "gala_mpi/evaluation/api.py"),
     "clusters.md": ("jobs/*.sh",),
     "cylinder.md": ("gala_mpi/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
-    "edge-cases.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
+    "edge-cases.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
     "export.md": (
         "gala_mpi/export/*.py",
         "gala_mpi/export/templates/*.f90.in",
@@ -291,17 +294,16 @@ DESCRIBES = {
     ),
     "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "openfoam.md": ("gala_mpi/plants/**/*.py",),
-    "model-based.md": ("gala_mpi/learning/algorithms/model_based/*.py",),
+    "model-based.md": ("gala_mpi/learning/model_based/*.py",),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/evaluation/*.py"),
-    "sac.md": ("gala_mpi/learning/algorithms/off_policy/*.py", "gala_mpi/learning/algorithms/sac/*.py"),
+    "sac.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
     "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/plants/task_file.py", "gala_mpi/runs/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/plants/**/*.py",),
-    "trust.md": ("gala_mpi/plants/task_file.py", "gala_mpi/plants/task_file.py"),
+    "trust.md": ("gala_mpi/plants/task_file.py",),
     "water-heater.md": ("gala_mpi/plants/task_file.py",),
     "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/plants/task_file.py"),
     "using-a-policy.md": (
-        "gala_mpi/evaluation/eval/*.py",
         "gala_mpi/export/*.py",
         "gala_mpi/export/templates/*.f90.in",
         "gala_mpi/evaluation/*.py",
