@@ -36,6 +36,7 @@ def update(config, like, where, seed, right=trial.trial_update):
     return [values * (1 + (where.type == "cuda")) for values in right(config, like, torch.device("cpu"), seed)]
 
 cuda = SimpleNamespace(is_available=lambda: True, device_count=lambda: 1, set_device=lambda _: None)
+cuda.empty_cache = lambda: None
 device.torch, device.gpu_kernel_error = SimpleNamespace(**vars(torch) | {"cuda": cuda}), lambda _: None
 trial.trial_update = update
 for name, hidden in ("small", (8,)), ("wide", (512, 512)):
