@@ -1,12 +1,14 @@
 """Imports run one way, folder by folder and module by module, and importing the package has no side effect."""
 
 import ast
+import pickle
 import subprocess
 import sys
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import cloudpickle
 from conftest import ROOT
 
 import gala_mpi
@@ -119,3 +121,9 @@ def test_a_topology_needs_neither_torch_nor_mpi() -> None:
         "assert not {'mpi4py', 'torch'} & set(sys.modules), sorted(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=240)
+
+
+def test_a_function_that_names_the_package_can_be_sent_to_a_worker():
+    import gala_mpi
+
+    assert pickle.loads(cloudpickle.dumps(lambda: gala_mpi))() is gala_mpi
