@@ -255,13 +255,13 @@ class AgentsOnAllRanks(MultiAgentEnv):
         self.present = self._agents.present
         return result
 
-    def begin(self, seed: int | None) -> Any:
+    def reset_agents(self, seed: int | None) -> Any:
         """Begin an episode."""
-        return self._call("begin", seed=seed)
+        return self._call("reset_agents", seed=seed)
 
-    def play(self, actions: Any) -> Any:
+    def step_agents(self, actions: Any) -> Any:
         """Take the agents' actions."""
-        return self._call("play", actions=actions)
+        return self._call("step_agents", actions=actions)
 
     def close(self) -> None:
         """Close it, if the ranks are in step."""
