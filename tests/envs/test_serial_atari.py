@@ -15,7 +15,7 @@ from gala_mpi.settings import EnvironmentConfig
 def compare(game, steps, simulators=1, seed=7, **rules):
     """The numbers of terminated and of truncated episodes."""
     config = EnvironmentConfig(env=f"ALE/{game}-v5", simulators=simulators, **rules)
-    own, reference = make_simulators(config, 1).groups[0], make_emulators(config, 1)
+    own, reference = make_simulators(config, 1).groups[0].emulators, make_emulators(config, 1)
     assert isinstance(own, SerialAtari)
     assert (own.observation_space, own.action_space) == (reference.observation_space, reference.action_space)
     np.testing.assert_equal(own.reset(seed=seed), reference.reset(seed=seed))

@@ -131,7 +131,7 @@ def test_a_trace_keeps_a_small_signal_on_a_large_offset(evaluate, solver):
 
 @pytest.mark.extended
 def test_simulators_in_workers_rest_too_and_record_only_their_episodes(tmp_path):
-    config = EnvironmentConfig("ledgers:Tank", (f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
+    config = EnvironmentConfig("ledgers:Tank", env_kwargs=(f"ledger={tmp_path / 'paid'}",), simulators=4, workers=2)
     simulators, kept = make_simulators(config, 2, isolated=False), []
     spaces = simulators.observations, simulators.actions
     simulators.transcriber = Transcriber(transition_type(*spaces), 4)

@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
 
+import lazy_loader
 from conftest import ROOT, clean_environment
 from harness.slurm import wait_for
 
 ENVIRONMENT = Path(sys.executable).parent.parent
+LIBRARIES = Path(lazy_loader.__file__).parents[1]
 SLURM = MappingProxyType(
     {"SLURM_JOB_NAME": "test", "SLURM_JOB_ID": "7", "SLURM_NTASKS": "2", "SLURM_CPUS_PER_TASK": "1"}
 )
@@ -88,7 +90,7 @@ def stand_ins(folder: Path, library: str = "MPICH Version: 5.0.2") -> Path:
             f'[ "$1" = --mpi=list ] && echo "pmi2 pmix" || echo {name} "$@" with $OMP_NUM_THREADS threads',
         )
     # As in a container: a banner, none of the job's variables, and another folder. -S starts sooner.
-    python = f'echo welcome >&2; cd /; exec env -i PYTHONPATH={ROOT} {sys.executable} -S "$@"'
+    python = f'echo welcome >&2; cd /; exec env -i PYTHONPATH={ROOT}:{LIBRARIES} {sys.executable} -S "$@"'
     command(environment, "python", f"""[ "$1" = -c ] && echo '{library}' && exit\n{python}""")
     command(environment, "gala-mpi-analysis", "exit 2")
     command(environment, "gala-mpi", "exit 2")

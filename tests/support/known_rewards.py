@@ -26,14 +26,14 @@ def fit_after(steps, given):
     """The first fit of a run, and its rewards (n,) and their extras at a termination, in the environment's unit."""
     algorithm, _ = started(**given, learning_starts=10_000)
     generator = np.random.default_rng(0)
-    algorithm.learner.act = lambda observations: generator.uniform(-1, 1, (1, 1)).astype(np.float32)
+    algorithm.act = lambda observations: generator.uniform(-1, 1, (1, 1)).astype(np.float32)
     train(algorithm, steps)
-    fit = algorithm.learner._current_fit()
+    fit = algorithm._current_fit()
     real = fit.experience
     with torch.no_grad():
         rewards, _ = fit.reward.with_flexibility(0).of(step_features(real.windows, real.actions, real.changes))
     unit = real.units.reward
-    return fit, algorithm.learner.replay.newest(steps)[0], unit * rewards, unit * fit.reward.extra(rewards)
+    return fit, algorithm.replay.newest(steps)[0], unit * rewards, unit * fit.reward.extra(rewards)
 
 
 CORRECTED = {"base_controller": "known_rewards:pump", "max_correction": 0.5}

@@ -85,3 +85,7 @@ def drift(states, actions, generator):
 
 def tracking(states, actions):
     return -abs(states[:, 0] - states[:, 1]) - 0.1 * actions**2
+
+
+def half_open(observation):
+    return np.float32([50])

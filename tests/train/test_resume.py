@@ -532,7 +532,7 @@ def test_a_rank_that_has_finished_long_before_the_others_keeps_its_own(one_mpi, 
     updates = [newest(run, rank).facts.update for rank in range(2)]
     let_rank_0_end_a_quarter_of_an_hour_later(run)
     resume(one_mpi, run, 2, "--total-steps", "6_600")
-    assert read_run(run).segments[1].resumed["updates"] == updates
+    assert read_run(run).segments[1].resumed.updates == updates
 
 
 @pytest.mark.extended

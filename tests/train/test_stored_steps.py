@@ -90,7 +90,7 @@ def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, 
     (converted,) = (table for table in read_tables(found) if table.name == "episodes")
     assert sum(part.rows for part in converted.parts) == episodes
     times_s = found.table("progress", void=True).groupby("segment")["time_s"]
-    assert [segment.resumed["time_s"] for segment in found.segments[1:]] == times_s.max().tolist()[:2]
+    assert [segment.resumed.time_s for segment in found.segments[1:]] == times_s.max().tolist()[:2]
     cost = efficiency.cost(found)
     updates = found.table("updates", void=True)
     spans_s = updates.groupby("segment")["time_s"].max() - [0, *times_s.max()[:2]]

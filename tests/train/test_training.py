@@ -232,7 +232,7 @@ from gala_mpi.gossip.effective_neighbours import effective_neighbours
 
 def rate(scaling, exchange, topology, most=None):
     learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)
-    config = replace(TrainConfig(), learner=learner, exchange=ExchangeConfig(exchange))
+    config = replace(TrainConfig(), learner=learner, exchange=ExchangeConfig(exchange=exchange))
     counted = ranks_that_count(config, MPI.COMM_WORLD.size, lambda: effective_neighbours(topology))
     return learning_rate(config, counted)
 

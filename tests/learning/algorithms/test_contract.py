@@ -159,7 +159,7 @@ def test_it_obeys_the_rules_of_a_gpu(name, case):
         config, _ = small(name)
         assert device_for(config, (torch.nn.Conv2d(1, 1, 1), None)) == "cpu"
         with pytest.raises(ConfigError, match=r"--device.*PPO"):
-            replace(config, run=replace(config.run, device="cuda"))
+            spec_for(config.learner.algorithm).check(replace(config, run=replace(config.run, device="cuda")))
         return
     with meta_gpu() as gpu:
         algorithm, _ = make_algorithm(*small(name, **CASES[case]), ranks=2, device=DEVICE)

@@ -33,7 +33,7 @@ def source():
 
 def test_the_first_model_is_the_trained_one(source):
     heir = heir_of(source, learning_starts=8)
-    np.testing.assert_equal(heir.state(), source.state() | {"inherited_transitions": [300]})
+    np.testing.assert_equal(heir.state(), source.state() | {"inherited_transitions": [300], "kept_up": [0]})
     train(heir, 30)
     assert heir.prediction.fitted_steps == 300
     np.testing.assert_allclose(heir.prediction.predicted, heir.prediction.real, atol=0.1)

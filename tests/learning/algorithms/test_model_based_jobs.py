@@ -1,11 +1,9 @@
 """The model-based learner with its preset on real ranks: earlier data, a controller, a resume, the report, exports."""
 
-from pathlib import Path
-
-import numpy as np
 import pytest
 from commands import run_export
-from model_based_learners import Tank
+from conftest import SUPPORT
+from model_based_learners import Tank, half_open
 
 import gala_mpi
 from gala_analysis.report.findings import find
@@ -16,8 +14,7 @@ from gala_mpi.runs.run_folder import read_run_id
 
 PROGRAM = """
 import gala_mpi
-from model_based_learners import Tank
-from test_model_based_jobs import half_open
+from model_based_learners import Tank, half_open
 
 # Neither the clock nor a rank that runs ahead may decide how much is learned from how much data.
 usual = {"algorithm": "model-based", "budget": "per-rank", "replay_ratio": 1, "max_staleness": 1}
@@ -32,14 +29,9 @@ gala_mpi.train("valves:Crew", exchange="allreduce", out="crew", **short)
 """
 
 
-def half_open(observation):
-    return np.float32([50])
-
-
 @pytest.mark.extended
 def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mpi, tmp_path):
-    here = Path(__file__).parent
-    done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": f"{here}:{here.parent}"})
+    done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": str(SUPPORT)})
     assert done.returncode == 0, done.stderr
     idle = gala_mpi.evaluate(half_open, Tank).mean_return
     for run, given in (("first", {}), ("replayed", {}), ("heir", {}), ("corrected", {"base_controller": half_open})):

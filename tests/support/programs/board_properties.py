@@ -64,7 +64,7 @@ def check_the_end(run_table: RunTable) -> None:
 
 progress_thread = ProgressThread(world, "inline")
 progress_thread.leaders = [rank - rank % per_node for rank in range(size)]
-run_table = RunTable(world, progress_thread, 60.0, KEYS, budget=10**9)
+run_table = RunTable(world, progress_thread, 60.0, log_info=KEYS, budget=10**9)
 rank = world.rank
 assert math.isnan(run_table.overview().mean_return) and run_table.overview().averaged == 0
 run_table.resume_from([BEFORE] * size, 0)
