@@ -149,6 +149,6 @@ def _check(run: Run) -> None:
     if run.method in PEERS:
         is_possible = task.judge == PEERS[run.method].judge
     else:
-        is_possible = run.method == OURS or task.judge in ("suite", "eval")
+        is_possible = run.method == OURS or task.judge in ("suite", "eval", "process")
     if not is_possible:
         raise ValueError(f"{run.method} cannot run on {run.task}; give it a grid with other tasks")

@@ -17,7 +17,7 @@ from typing import Any
 import gala_mpi
 from suite.plants import Array
 from suite.results import NO_CONTROL, Run
-from suite.tasks import Act, baseline, evaluate, find_task
+from suite.tasks import NOMINAL, Act, ProcessTask, baseline, evaluate, find_task
 
 # With a goal, the steps grow by this factor from one evaluation to the next.
 GROWTH = 1.1
@@ -142,12 +142,21 @@ def judge_untrained(run: Run, built: Path) -> Run:
         return replace(run, mean_return=evaluation.mean_return)
     if run.method == NO_CONTROL:
         return replace(run, mean_return=baseline(task, built))
-    controllers = [make_controller() for _ in range(task.episodes)]
+    if isinstance(task, ProcessTask):
+        return judge_process(run, task, built, lambda: separately(make_controller, task.episodes))
+    return replace(run, mean_return=evaluate(task, built, separately(make_controller, task.episodes)))
 
-    def act(observations: Array) -> list[Any]:
-        return [control(row) for control, row in zip(controllers, observations, strict=True)]
 
-    return replace(run, mean_return=evaluate(task, built, act))
+def separately(make_controller: Callable[[], Any], episodes: int) -> Act:
+    """Return the actions for one evaluation, in which each episode has a controller of its own."""
+    controllers = [make_controller() for _ in range(episodes)]
+    return lambda observations: [control(row) for control, row in zip(controllers, observations, strict=True)]
+
+
+def judge_process(run: Run, task: ProcessTask, built: Path, make_act: Callable[[], Act]) -> Run:
+    """Return the run with its nominal return, and with the measures of that case and of each stress."""
+    cases = task.measure(built, make_act)
+    return replace(run, mean_return=cases[NOMINAL]["return"], measures=run.measures | cases)
 
 
 def _judge_by_eval(run: Run, folder: Path, keywords: dict[str, Any]) -> Run:

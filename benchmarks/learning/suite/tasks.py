@@ -31,13 +31,17 @@ from gala_mpi.envs.solvers.env import SolverEnv
 from gala_mpi.envs.solvers.process import SolverProcess
 from gala_mpi.plants.plant_env import PlantEnv
 from gala_mpi.plants.task import load_task
+from gala_mpi.settings.env_kwargs import Condition
 from suite.plants import Array
+from suite.processes.kind import find_process
+from suite.processes.measured import MeasuredProcess
 
 FIRST_SEED = 10_000
 EXAMPLES = ROOT / "examples"
 # The tutorials' plants take minutes to build, so they are kept.
 BUILT_TUTORIALS = ROOT / "runs" / "built"
 BUILD_WITHIN_S = 900
+NOMINAL = "nominal"
 INSTALL_PLANTS = "put the packages of `benchmarks/speed/peers/setup.sh plants .venv` in PYTHONPATH"
 DISCRETE = {"reservoirs", "acrobot", "lunarlander", "frozenlake"}
 
@@ -55,8 +59,9 @@ class Task:
     baseline: float = 0.0
     reference: float = 1.0
     held_out: bool = False
-    judge: Literal["suite", "eval", "stress", "training"] = "suite"
-    """Where its return comes from: `evaluate` below, `gala_mpi.evaluate`, `eval --stress`, or the last 100 episodes."""
+    judge: Literal["suite", "eval", "stress", "process", "training"] = "suite"
+    """Where its return comes from: `evaluate` below, `gala_mpi.evaluate`, `eval --stress`, `ProcessTask.measure`, or
+    the last 100 episodes."""
     controller: str = ""
     """Its conventional controller, as "module:name" of a function or class. The folder `examples` is on the path."""
     baselines: tuple[str, ...] = ()
@@ -173,6 +178,36 @@ class Tutorial(Task):
         return PlantEnv(load_task(self.path), Instance(evaluation=evaluation, root=Path(tempfile.mkdtemp())))
 
 
+@dataclass(frozen=True)
+class ProcessTask(Task):
+    """The task file of the plant `env` in the folder `processes`."""
+
+    def build(self, built: Path) -> None:
+        if not (built / self.env).exists():
+            shutil.copytree(Path(__file__).with_name("processes"), built / self.env)
+            find_process(self.env).write_series(built / self.env)
+
+    def keywords(self, built: Path) -> dict[str, Any]:
+        return {"env": str(self._path(built)), "import_": "suite.processes"}
+
+    def make(self, built: Path, *, evaluation: bool = True, stress: Condition | None = None) -> MeasuredProcess:
+        return MeasuredProcess(load_task(self._path(built), stress), Instance(evaluation=evaluation))
+
+    def measure(self, built: Path, make_act: Callable[[], Act]) -> dict[str, dict[str, float]]:
+        """Return the mean `return` and further measures of the episodes: NOMINAL, and under each stress."""
+        cases = {}
+        for name, changes in ({NOMINAL: ()} | find_process(self.env).STRESSES).items():
+            envs = [self.make(built, stress=Condition("stress", changes)) for _ in range(self.episodes)]
+            means = {"return": _mean_return(self, envs, make_act())}
+            episodes = [env.measures() for env in envs]
+            means |= {key: sum(episode[key] for episode in episodes) / len(envs) for key in episodes[0]}
+            cases[name] = {key: round(mean, 4) for key, mean in means.items()}
+        return cases
+
+    def _path(self, built: Path) -> Path:
+        return built / self.env / f"{self.env}.toml"
+
+
 def _run_build(command: Sequence[str], folder: Path, needs: str) -> None:
     try:
         subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL, timeout=BUILD_WITHIN_S)
@@ -186,6 +221,11 @@ def _own_plant(name: str, *scoring: Any, held_out: bool = False) -> Task:
 
 def _outside_plant(name: str, *scoring: Any, controller: str, package: str) -> Task:
     return replace(Task(f"suite.outside:{name}", *scoring), controller=f"suite.outside:{controller}", package=package)
+
+
+def _process(name: str, *, held_out: bool = False) -> ProcessTask:
+    controller = f"suite.processes.{name}:Controller"
+    return ProcessTask(name, 2000, 10, held_out=held_out, judge="process", controller=controller)
 
 
 TASKS = {
@@ -258,6 +298,13 @@ PLANTS = {
     "cdr": _outside_plant("Cdr", 100_000, 20, -2518.4, -507.5, controller="Lqg", package="controlgym"),
     "motor": _outside_plant("motor", 10_000, 10, -96.218, -5.0199, controller="MotorPI", package="gym_electric_motor"),
 }
+PROCESSES = {
+    "level": _process("level"),
+    "zone": _process("zone"),
+    "exchanger": _process("exchanger", held_out=True),
+    "column": _process("column", held_out=True),
+    "drive": _process("drive", held_out=True),
+}
 # For the tables that stand beside a feature in the manual.
 FEATURE_TASKS = {
     "mediumcylinder": replace(CYLINDER, file="medium.toml", commands=("./Allrun", "./Allrefine medium")),
@@ -270,7 +317,7 @@ FEATURE_TASKS = {
     "blindpendulum": Task("Pendulum-v1", 8000, judge="eval", given={"wrapper": "suite.probes:without_velocity"}),
     "comparedheater": Task(TASKS["heater"].env, 30_000, judge="eval", baselines=("zero", TASKS["heater"].controller)),
 }
-TASKS_AND_PROBES: dict[str, Task] = {**TASKS, **FURTHER_TASKS, **PROBES, **PLANTS, **FEATURE_TASKS}
+TASKS_AND_PROBES: dict[str, Task] = {**TASKS, **FURTHER_TASKS, **PROBES, **PLANTS, **PROCESSES, **FEATURE_TASKS}
 GROUPS = {
     "tuning": [name for name, task in TASKS.items() if not task.held_out],
     "held-out": [name for name, task in TASKS.items() if task.held_out],
@@ -302,18 +349,22 @@ def evaluate(task: Task, built: Path, act: Act) -> float:
     """
     with ExitStack() as stack:
         envs = [stack.enter_context(task.make(built)) for _ in range(task.episodes)]
-        observations = [env.reset(seed=seed)[0] for seed, env in enumerate(envs, task.first_seed)]
-        running = list(range(task.episodes))
-        total = 0.0
-        while running:
-            actions = list(_actions(task, act, np.array(observations)))
-            for index in list(running):
-                observation, reward, terminated, truncated, _ = envs[index].step(actions[index])
-                total += float(reward)
-                if terminated or truncated:
-                    running.remove(index)
-                else:
-                    observations[index] = observation
+        return _mean_return(task, envs, act)
+
+
+def _mean_return(task: Task, envs: Sequence[Env], act: Act) -> float:
+    observations = [env.reset(seed=seed)[0] for seed, env in enumerate(envs, task.first_seed)]
+    running = list(range(task.episodes))
+    total = 0.0
+    while running:
+        actions = list(_actions(task, act, np.array(observations)))
+        for index in list(running):
+            observation, reward, terminated, truncated, _ = envs[index].step(actions[index])
+            total += float(reward)
+            if terminated or truncated:
+                running.remove(index)
+            else:
+                observations[index] = observation
     return total / task.episodes
 
 

@@ -40,7 +40,7 @@ from suite.mbpo import Mbpo
 from suite.peers import MBPO, PEERS, ZOO_A2C, BaselinesLearner
 from suite.probes import slow_mixes
 from suite.results import AUTO_CHOICE, OURS, Run, append, read
-from suite.tasks import Solver, Task, Tutorial, find_task
+from suite.tasks import ProcessTask, Solver, Task, Tutorial, find_task
 
 EVALUATION_WITHIN_S = 3600
 MOST_MBPO_STEPS = 100_000
@@ -208,6 +208,8 @@ def train_ours(run: Run, folders: Folders) -> Run:
         run = replace(run, measures={"starts": starts})
     if task.judge == "suite":
         run = curve.finish(run, None if result.diverged else out, keywords.get("base_controller"))
+    elif isinstance(task, ProcessTask) and not result.diverged:
+        run = judges.judge_process(run, task, folders.built, partial(judges.greedy, gala_mpi.load_policy(out)))
     elif is_game or not result.diverged:
         run = judges.JUDGES[task.judge](run, out, keywords)
     if not is_game:
