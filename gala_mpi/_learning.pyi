@@ -47,7 +47,7 @@ def sac_gradient(
     of_actor: bool,
     batch: tuple[_Array, ...],
     noise: _Array,
-    weights: tuple[float, float, float, float],
+    weights: tuple[float, float, float, float, float],
     /,
 ) -> tuple[float, float]: ...
 def plant_gradient(plant: tuple[Any, ...], stretches: tuple[_Floats, ...], gradient: _Floats, /) -> float: ...

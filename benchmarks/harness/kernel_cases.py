@@ -111,7 +111,7 @@ def _sac(native: ModuleType, rng: np.random.Generator) -> Cases:
         actions, noise = _floats(rng, 2, rows, components)
         batch = seen, actions, *_floats(rng, 2, rows, least=0), following
         for name, of_actor in (("critics", False), ("actor", True)):
-            call = native.sac_gradient, networks, of_actor, batch, noise, (0.2, -components, 0.5, 0.25)
+            call = native.sac_gradient, networks, of_actor, batch, noise, (0.2, -components, 0.5, 0.25, 0.01)
             yield f"sac {width} {name}", [call]
     yield "sac targets", [(native.approach, _floats(rng, VALUES), _floats(rng, VALUES), 0.005)]
 

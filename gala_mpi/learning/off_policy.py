@@ -96,8 +96,8 @@ class OffPolicy(Algorithm):
         self._unreported_episodes: list[Episode] = []
 
     @abstractmethod
-    def follow_schedules(self, progress: float) -> None:
-        """Set what depends on the share of the budget that is spent, before each update."""
+    def follow_schedules(self, progress: float, transitions: float) -> None:
+        """Set what depends on the share of the budget or on the job's number of `transitions`, before each update."""
 
     @abstractmethod
     def differentiate(self) -> None:
@@ -145,7 +145,7 @@ class OffPolicy(Algorithm):
             if self.behind:
                 self._catch_up(progress)
             else:
-                self.follow_schedules(progress)
+                self.follow_schedules(progress, self._pace.transitions)
                 for _ in range(self.settings.rollout_steps):
                     self._collection.step()
         if self._uses_allreduce and self.gradient_steps == steps_before:
@@ -211,7 +211,7 @@ class OffPolicy(Algorithm):
         """Learn from stored transitions, at the learning rate that those steps would have had."""
         late_steps = self._pace.backlog(self.gradient_steps) * self.context.ranks / self._sharing_ranks
         progress_then = max(progress - late_steps / self.context.config.run.total_steps, 0)
-        self.follow_schedules(progress_then)
+        self.follow_schedules(progress_then, self._pace.transitions)
         self.learn(lambda: False, last_step=self.gradient_steps + CATCH_UP_STEPS)
 
     def _share(self, own: Array) -> None:
@@ -397,9 +397,14 @@ class ReplayPace:
         return max(self._estimated_transitions, self._received_transitions)
 
     @property
+    def transitions(self) -> float:
+        """All of the job's transitions, including the stored ones."""
+        return self._uncredited_transitions + self.credited_transitions
+
+    @property
     def has_enough_data(self) -> bool:
-        """Whether the job's transitions, with the stored ones, have reached --learning-starts."""
-        return self._uncredited_transitions + self.credited_transitions >= self._learning_starts
+        """Whether --learning-starts has been reached."""
+        return self.transitions >= self._learning_starts
 
     @property
     def required_steps(self) -> int:

@@ -37,6 +37,9 @@ from gala_mpi.settings import PolicyConfig, TrainConfig
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.sections import MLP
 
+# The discount's warm-up ends at this horizon, in steps, if that of --gamma is longer.
+LONGEST_HORIZON = 1000
+
 
 @dataclass(frozen=True)
 class SACHeuristics:
@@ -50,6 +53,8 @@ class SACHeuristics:
     Off: False, which the kernel does not serve."""
     first_bias_deviation: float = 1.5
     """The first layer's biases are random. Without them its layer norm would hide the size of the inputs. Off: 0."""
+    output_gain: float = 0.01
+    """The last layer's weights start small, so the first actions are centred and the first values equal. Off: 1."""
 
     initial_temperature: float = 0.05
     """The entropy bonus starts below the scaled rewards, since a short run cannot wait for it to fall. Off: 1."""
@@ -73,12 +78,72 @@ class SACHeuristics:
     """The targets' entropy bonus is zero at the target entropy, so it pays neither to end an episode nor to drag it
     out. Off: False."""
 
+    first_horizon: float | None = 20
+    """Over --cautious-steps the horizon, 1 / (1 - discount), grows from this number of steps. A critic with few
+    transitions supports only a short one. Off: None.
+    """
+    first_target_entropy: float | None = 0.0
+    """Over --cautious-steps the target entropy falls from this value, so the first data is varied. Off: None."""
+    first_action_penalty: float = 10.0
+    """Over --cautious-steps a pull of the mean action to the middle of its range fades from this weight, in units of
+    the temperature. It keeps the actor from exploiting the errors of a young critic. Off: 0."""
+    penalised_budget_share: float = 0.8
+    """That pull biases the policy, so it is gone after this share of even a small budget. Off: infinite."""
+
     one_step_share: float = 0.6
     """This share of the targets sums one reward, and the others --return-steps. A longer return holds the noise of
     later actions, which a critic learns by heart. Off: 0."""
 
 
 HEURISTICS = SACHeuristics()
+
+
+class Caution(NamedTuple):
+    """The present values of what changes over --cautious-steps. `target_entropy` is that of one action dimension."""
+
+    gamma: float
+    target_entropy: float
+    action_penalty: float
+
+
+def caution(config: TrainConfig, progress: float, transitions: float) -> Caution:
+    """Return the schedules' values at this share of the budget, given the job's number of `transitions`."""
+    learner = config.learner
+    elapsed = _elapsed_caution(config, transitions)
+    if elapsed == 1:
+        return Caution(learner.gamma, learner.target_entropy, 0.0)
+    return Caution(
+        gamma=_discount(learner.gamma, elapsed),
+        target_entropy=_target_entropy(learner.target_entropy, elapsed),
+        action_penalty=_action_penalty(progress, elapsed),
+    )
+
+
+def _elapsed_caution(config: TrainConfig, transitions: float) -> float:
+    """Return the share of --cautious-steps that is over. A trained critic needs none of them."""
+    steps = config.learner.cautious_steps
+    if transitions >= steps or config.run.init_from:
+        return 1.0
+    return transitions / steps
+
+
+def _discount(final: float, elapsed: float) -> float:
+    if HEURISTICS.first_horizon is None:
+        return final
+    horizon: float = HEURISTICS.first_horizon ** (1 - elapsed) / max(1 - final, 1 / LONGEST_HORIZON) ** elapsed
+    return min(final, 1 - 1 / horizon)
+
+
+def _target_entropy(final: float, elapsed: float) -> float:
+    if HEURISTICS.first_target_entropy is None:
+        return final
+    return max(HEURISTICS.first_target_entropy * (1 - elapsed) + final * elapsed, final)
+
+
+def _action_penalty(progress: float, elapsed: float) -> float:
+    faded = max(elapsed, progress / HEURISTICS.penalised_budget_share)
+    return HEURISTICS.first_action_penalty * max(1 - faded, 0)
+
 
 # NumPy's overhead would exceed a small gradient step, so the batches of several steps are drawn at once.
 DRAWN_ROWS = 512
@@ -131,12 +196,14 @@ class SAC(OffPolicy):
         self._temperature_gradient = temperature.grad.numpy()
 
         self._drawn: Iterator[tuple[Batch, Array]] = iter(())
-        self.follow_schedules(0.0)
+        self.follow_schedules(0.0, 0)
 
-    def follow_schedules(self, progress: float) -> None:
+    def follow_schedules(self, progress: float, transitions: float) -> None:
+        config = self.context.config
         rate = self.context.rate()
         self._actor_rate = decayed(rate, self.settings.learning_rate_decay, progress)
-        self._critic_rate = self._actor_rate * critic_factor(self.context.config, rate)
+        self._critic_rate = self._actor_rate * critic_factor(config, rate)
+        self._caution = caution(config, progress, transitions)
 
     @property
     def _trains_actor(self) -> bool:
@@ -144,12 +211,13 @@ class SAC(OffPolicy):
 
     def differentiate(self) -> None:
         batch, (critic_noise, actor_noise) = self._next_batch()
-        target_entropy = self._action_dimensions * self.settings.target_entropy
+        target_entropy = self._action_dimensions * self._caution.target_entropy
         weights = Weights(
             temperature=math.exp(self._log_temperature[0]),
             entropy_baseline=target_entropy if HEURISTICS.centres_entropy_bonus else 0.0,
             target_pessimism=HEURISTICS.target_pessimism,
             actor_pessimism=HEURISTICS.actor_pessimism,
+            action_penalty=self._caution.action_penalty,
         )
         self.metrics["temperature"] = weights.temperature
         self.metrics["value_loss"], _ = self._gradients.of_critics(batch, critic_noise, weights)
@@ -186,7 +254,7 @@ class SAC(OffPolicy):
         shape = steps, self.batch_rows
         places = self.replay.draw(self.generator, shape)
         lengths = np.where(self.generator.random(shape) < HEURISTICS.one_step_share, 1, self.settings.return_steps)
-        batches = self.batch_at(places, lengths, self.settings.gamma)
+        batches = self.batch_at(places, lengths, self._caution.gamma)
         noise = self.generator.standard_normal((steps, 2, self.batch_rows, self._action_dimensions), np.float32)
         self._drawn = zip(map(Batch, *batches), noise, strict=True)
         self.context.stopwatch.lap("loss")
@@ -211,6 +279,8 @@ class Weights(NamedTuple):
     """The entropy of a whole action that earns no bonus in the targets."""
     target_pessimism: float
     actor_pessimism: float
+    action_penalty: float
+    """In units of the temperature."""
 
 
 def pessimistic_value(values: torch.Tensor, pessimism: float) -> torch.Tensor:
@@ -235,9 +305,22 @@ def critic_loss(values: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return (values - targets).square().mean()
 
 
-def actor_loss(values: torch.Tensor, log_probs: torch.Tensor, weights: Weights) -> torch.Tensor:
-    """Trade the value of the actor's sampled actions against their entropy (equation 9)."""
-    return weights.temperature * log_probs.mean() - pessimistic_value(values, weights.actor_pessimism).mean()
+def action_penalty(means: torch.Tensor, weights: Weights) -> torch.Tensor:
+    """Return the cost (N,) of the Gaussians' `means` (N, k) for leaving the middle of the actions' range."""
+    return weights.action_penalty * means.square().sum(1) / 2
+
+
+def actor_loss(values: torch.Tensor, log_probs: torch.Tensor, means: torch.Tensor, weights: Weights) -> torch.Tensor:
+    """Trade the value of the actor's sampled actions against their entropy (equation 9) and the action penalty.
+
+    Args:
+        values: Both critics' values (2, N) of the sampled actions.
+        log_probs: The log-probabilities (N,) of those actions.
+        means: The means (N, k) of the Gaussians that they were drawn from.
+        weights: The weights of the terms.
+    """
+    costs = log_probs + action_penalty(means, weights)
+    return weights.temperature * costs.mean() - pessimistic_value(values, weights.actor_pessimism).mean()
 
 
 def temperature_gradient(entropy: float, target_entropy: float) -> float:
@@ -252,11 +335,13 @@ def perceptron(widths: Sequence[int], activation: str, generator: torch.Generato
     """Make the layers from the first width to the last, with a layer norm before each activation."""
     layers: list[nn.Module] = []
     for depth, (inputs, outputs) in enumerate(pairwise(widths)):
+        is_last = depth == len(widths) - 2
+        gain = HEURISTICS.output_gain if is_last else 1.0
         linear = nn.Linear(inputs, outputs)
-        nn.init.normal_(linear.weight, 0, 1 / math.sqrt(inputs), generator)
+        nn.init.normal_(linear.weight, 0, gain / math.sqrt(inputs), generator)
         nn.init.normal_(linear.bias, 0, HEURISTICS.first_bias_deviation if depth == 0 else 0, generator)
         layers.append(linear)
-        if depth < len(widths) - 2:
+        if not is_last:
             layers.append(nn.LayerNorm(outputs, elementwise_affine=False) if HEURISTICS.layer_norms else nn.Identity())
             layers.append(ACTIVATIONS[activation]())
     return layers
@@ -323,9 +408,10 @@ class Auxiliary(nn.Module):
 
 
 class _Sample(NamedTuple):
-    """Actions (N, k) that the actor has drawn, with its encoded `inputs`."""
+    """Actions (N, k) that the actor has drawn, with its encoded `inputs` and the `means` of its Gaussians."""
 
     inputs: torch.Tensor
+    means: torch.Tensor
     actions: torch.Tensor
     log_probs: torch.Tensor
 
@@ -364,7 +450,7 @@ class SACAutograd:
         """Return the actor's loss and its entropy. `noise` (N, k) is standard normal."""
         sample = self._sample(batch.observations, noise)
         values = self._values(sample.inputs, sample.actions)
-        loss = actor_loss(values, sample.log_probs, weights)
+        loss = actor_loss(values, sample.log_probs, sample.means, weights)
         self._differentiate(loss, self._model.actor)
         return loss.item(), -sample.log_probs.mean().item()
 
@@ -373,7 +459,7 @@ class SACAutograd:
         inputs = actor.inputs.of(torch.from_numpy(observations))
         outputs = actor.heads[0](actor.body(inputs))
         actions, log_probs = cast(SquashedGaussian, actor.distribution).sample(outputs, torch.from_numpy(noise))
-        return _Sample(inputs, actions, log_probs)
+        return _Sample(inputs, outputs.chunk(2, 1)[0], actions, log_probs)
 
     def _values(self, inputs: torch.Tensor, actions: torch.Tensor) -> torch.Tensor:
         return torch.stack([critic(inputs, actions) for critic in self._critics])

@@ -244,6 +244,11 @@ class SACSpec(OffPolicySpec):
         """Return the widths of --hidden, whose layers follow a user's network too."""
         return policy.hidden
 
+    def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
+        yield from super().unused_settings(config, ranks)
+        if config.run.init_from:
+            yield ("cautious_steps",), "the critic of --init-from is trained"
+
     def remedies_for_decline(self, config: Sections) -> list[str]:
         return ["--return-steps 10 if actions take effect late", "--algorithm ppo"]
 

@@ -225,6 +225,10 @@ class SACSettings(ReplaySettings, CriticSettings):
 
     replay_batch: int = 128
     """SAC: transitions in one gradient step of all ranks together. A rank's share is rounded up to a multiple of 32."""
+    cautious_steps: int = 0
+    """SAC: steps of the job over which the horizon grows to that of --gamma, the entropy falls to --target-entropy,
+    and a pull towards the middle of the actions' range fades. A built-in preset lowers it to three quarters of a
+    smaller budget. Not with --init-from."""
     return_steps: int = 3
     """SAC: rewards that a target sums before it takes the critics' value. Some targets sum only one."""
     tau: float = 0.03
@@ -236,6 +240,7 @@ class SACSettings(ReplaySettings, CriticSettings):
         super().__post_init__()
         at_least(self, 1, "replay_batch", below=2**20)
         at_least(self, 1, "return_steps", below=2**10)
+        at_least(self, 0, "cautious_steps")
         above_zero(self, "tau")
         fraction(self, "tau")
         if not -4 <= self.target_entropy <= 0.6:

@@ -29,6 +29,8 @@ from gala_mpi.settings.schema import STORED, flat_values
 from gala_mpi.settings.sections import DERIVED_FROM, PolicyConfig
 
 FEWEST_BATCHES = 40
+# The share of its own budget that the preset sac spends on its cautious start.
+CAUTIOUS_SHARE = 0.75
 HISTORY_UNDER_DISTURBANCES = 2
 # Beyond this budget the advantages' horizon, 1 / (1 - gae_lambda), grows in proportion, up to a limit. More steps
 # average the noise of real rewards away, but not the bias of a critic that sees only part of the state.
@@ -62,10 +64,12 @@ def derive(settings: SourcedSettings, ranks: int, conditions: int = 1) -> None:
     if is_open("history", "action_history") and values["disturb"] and not has_memory:
         # From a history the policy can infer an episode's delay and gain.
         settings.assign({"history": HISTORY_UNDER_DISTURBANCES}, "default under disturb")
-    # A small budget must leave enough updates.
-    largest_batch = max(values["total_steps"] // FEWEST_BATCHES, 1)
-    if is_open("batch_steps") and (values["batch_steps"] or 0) > largest_batch:
-        settings.assign({"batch_steps": largest_batch}, "derived from total_steps")
+    # A small budget must leave enough updates, and some training at the full discount.
+    budget = values["total_steps"]
+    largest = {"batch_steps": max(budget // FEWEST_BATCHES, 1), "cautious_steps": int(CAUTIOUS_SHARE * budget)}
+    for name, limit in largest.items():
+        if is_open(name) and (values[name] or 0) > limit:
+            settings.assign({name: limit}, "derived from total_steps")
     _cover_conditions(settings, ranks, conditions)
 
     config = for_ranks(settings.config, ranks)

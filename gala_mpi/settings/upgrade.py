@@ -91,6 +91,7 @@ ADDED_IN_FORMAT_3: dict[str, dict[str, Any]] = {
         "replay_batch": 128,
         "replay_mb": 256.0,
         "learning_starts": 128,
+        "cautious_steps": 0,
         "return_steps": 3,
         "tau": 0.03,
         "target_entropy": -0.5,
@@ -124,7 +125,7 @@ REPLACED = {
     ("learner", "learning_rate_scaling"): ("sqrt-all", "sqrt"),
 }
 # Settings that stored runs may have, and that no longer exist.
-REMOVED = ("clip_range_scaling", "cautious_steps")
+REMOVED = ("clip_range_scaling",)
 
 
 def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:

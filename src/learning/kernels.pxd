@@ -41,7 +41,7 @@ cdef extern from "kernels.h":
         const float *data
         const float *targets
         float *grad
-        float temperature, entropy_baseline, target_pessimism, actor_pessimism
+        float temperature, entropy_baseline, target_pessimism, actor_pessimism, action_penalty
     struct replayed:
         size_t count
         const float *observations

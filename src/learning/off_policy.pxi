@@ -43,12 +43,12 @@ def sac_gradient(networks, bint of_actor, batch, noise, weights, /):
         of_actor: Whether the actor's gradient is wanted.
         batch: Observations, actions, rewards, discounts and next observations.
         noise: A standard normal number for each component of the actions.
-        weights: The four numbers of the losses, in the order of `struct sac`.
+        weights: The five numbers of `losses.Weights`.
     """
     cdef Arguments args = new_arguments()
     cdef c.sac sac
     actor, critic, parameters, targets, gradient = networks
-    sac.temperature, sac.entropy_baseline, sac.target_pessimism, sac.actor_pessimism = weights
+    sac.temperature, sac.entropy_baseline, sac.target_pessimism, sac.actor_pessimism, sac.action_penalty = weights
     sac.actor = take_widths(args, actor)
     sac.critic = take_widths(args, critic)
     cdef int64_t features = sac.actor.widths[0], components = sac.critic.widths[0] - features

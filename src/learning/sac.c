@@ -124,7 +124,7 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
         float warmth[ROWS];
         act(sac, &block, batch->observations, batch->noise);
         judge(sac, &block, sac->data + begin);
-        /* `sac.actor_loss`. Its derivative replaces each value. */
+        /* `sac.actor_loss`, without the action penalty. Its derivative replaces each value. */
         for (size_t r = 0; r < ROWS; r++) {
             float first_value = block.values[0][r], second_value = block.values[1][r];
             float tilt = sac->actor_pessimism * (float)((first_value > second_value) - (first_value < second_value));
@@ -141,8 +141,11 @@ void sac_actor(const struct sac *sac, const struct replayed *batch, double means
         for (size_t i = 0; i < half; i++) {
             float action = block.actions[i], bounded = block.outputs[half + i];
             float by_action = block.critics[0][seen + i] + block.critics[1][seen + i];
+            /* `sac.action_penalty`, whose derivative is the pull. */
+            float mean = block.outputs[i] - block.deviations[i], pull = warmth[i % ROWS] * sac->action_penalty * mean;
             float by_sample = by_action * (1.0f - action * action) + 2.0f * warmth[i % ROWS] * action;
-            block.outputs[i] = by_sample;
+            means[0] += 0.5f * pull * mean;
+            block.outputs[i] = by_sample + pull;
             float by_log_std = by_sample * block.deviations[i] - warmth[i % ROWS];
             block.outputs[half + i] = by_log_std * LOG_STD_REACH * (1.0f - bounded * bounded);
         }

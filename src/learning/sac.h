@@ -26,7 +26,7 @@ struct sac {
     const float *data, *targets;
     float *grad;
     /* `sac.Weights` */
-    float temperature, entropy_baseline, target_pessimism, actor_pessimism;
+    float temperature, entropy_baseline, target_pessimism, actor_pessimism, action_penalty;
 };
 
 /* `count` rows of each. `noise` has a standard normal number for each component of each action. */

@@ -7,7 +7,7 @@ import pytest
 
 from gala_mpi import _learning
 
-WEIGHTS = 0.3, -1.5, 0.4, 0.7
+WEIGHTS = 0.3, -1.5, 0.4, 0.7, 2.0
 
 
 def size_of(widths):
@@ -35,7 +35,7 @@ def forward(widths, data, x):
 
 
 def loss(networks, of_actor, batch, noise, change):
-    (actor, critic, data, targets, _), (temperature, entropy, pessimism, actor_pessimism) = networks, WEIGHTS
+    (actor, critic, data, targets, _), (temperature, entropy, pessimism, actor_pessimism, penalty) = networks, WEIGHTS
     (seen, taken, rewards, discounts, following), (own, critics) = batch, np.split(data + change, [size_of(actor)])
     means, raw = np.split(forward(actor, own, seen if of_actor else following), 2, 1)
     log_std = 3 * np.tanh(raw) - 2
@@ -46,9 +46,10 @@ def loss(networks, of_actor, batch, noise, change):
         return np.array([forward(critic, one, np.hstack(inputs))[:, 0] for one in np.split(both, 2)])
 
     if of_actor:
+        cost = log_probs + penalty / 2 * (means**2).sum(1)
         both = values(critics, seen, np.tanh(drawn))
         return np.mean(
-            temperature * log_probs - actor_pessimism * both.min(0) - (1 - actor_pessimism) * both.mean(0)
+            temperature * cost - actor_pessimism * both.min(0) - (1 - actor_pessimism) * both.mean(0)
         ), -log_probs.mean()
     later, now = values(targets, following, np.tanh(drawn)), values(critics, seen, taken)
     later = pessimism * later.min(0) + (1 - pessimism) * later.mean(0) - temperature * (log_probs + entropy)

@@ -356,7 +356,7 @@ def test_the_help_gives_the_defaults_that_an_algorithm_takes_for_its_own_setting
     text = " ".join(help_text(["--help-all", *more]).split())
     for flag, default in (
         ("replay-ratio NUMBER", "2.0"),
-        ("replay-ratio-max NUMBER", "4.0"),
+        ("cautious-steps INTEGER", "15_000"),
         ("kl-penalty N", "1.0"),
     ):
         assert text.partition(f"--{flag}")[2].partition("(default: ")[2].startswith(default), flag

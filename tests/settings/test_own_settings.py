@@ -98,6 +98,20 @@ def test_a_config_that_only_names_its_algorithm_is_refused():
         checked_config(replace(config, learner=replace(config.learner, algorithm="ppo")), {})
 
 
+@pytest.mark.parametrize(
+    ("given", "steps"),
+    [
+        ({}, "15_000"),
+        ({"total_steps": "1M"}, "15_000"),
+        ({"total_steps": 4000}, "3_000"),
+        ({"total_steps": 4000, "cautious_steps": 9000}, "9_000"),
+    ],
+    ids=str,
+)
+def test_the_cautious_start_of_sac_ends_within_the_budget(given, steps):
+    assert values(**PENDULUM, algorithm="sac", **given)["cautious_steps"] == steps
+
+
 def test_arguments_of_flags_are_merged_with_those_of_a_file():
     preset = as_file(env="FrozenLake-v1", env_kwargs=["is_slippery=false", "map_name=8x8"])
     assert values(preset=preset, env_kwargs="is_slippery=true")["env_kwargs"] == "is_slippery=true map_name=8x8"

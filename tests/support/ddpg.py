@@ -34,7 +34,7 @@ class DDPG(OffPolicy):
         self.optimisers = {name: Adam(*context.model.part(one), self.settings) for name, one in networks.items()}
         self.descents = [Descent(one, self.settings.max_grad_norm) for one in self.optimisers.values()]
 
-    def follow_schedules(self, progress):
+    def follow_schedules(self, progress, transitions):
         self.rate = self.context.rate() * max(1 - progress, 0)
 
     def differentiate(self):

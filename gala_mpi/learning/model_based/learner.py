@@ -95,7 +95,7 @@ class ModelBased(OffPolicy):
         self._fit: Fit | None = None
         self._fitted_rows = 0
         self._noise = np.zeros((simulators.count, self._layout.action_size))
-        self.follow_schedules(0.0)
+        self.follow_schedules(0.0, 0)
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
         """Also draw the networks of this rank's own model. They stay if the policy is replaced."""
@@ -103,7 +103,7 @@ class ModelBased(OffPolicy):
         self._networks = Networks(self._layout, torch.Generator().manual_seed(int(self.generator.integers(2**63))))
         self._inherit()
 
-    def follow_schedules(self, progress: float) -> None:
+    def follow_schedules(self, progress: float, transitions: float) -> None:
         self._rate = decayed(self.context.rate(), self.settings.learning_rate_decay, progress)
         self._fit_rate = scheduled(*FIT_RATES, progress)
         first_noise = math.exp(self.context.config.policy.initial_log_std)

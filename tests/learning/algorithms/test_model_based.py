@@ -114,7 +114,7 @@ def test_exploration_falls_only_while_the_model_predicts_well():
         for seed in range(1, 9):
             unseen = experience_of(single_steps(20, change, reward, seed), fit.experience.units)
             learner._evidence.test(fit.plant, fit.reward, unseen)
-        learner.follow_schedules(1.0)
+        learner.follow_schedules(1.0, 0)
         sizes.append(learner._noise_size)
     assert sizes[0] == pytest.approx(0.06, abs=0.005)
     assert sizes[1] > 0.2

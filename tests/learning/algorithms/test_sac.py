@@ -17,7 +17,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithm import Loop, Saved, StoredTransitions
 from gala_mpi.learning.policies.distributions import SquashedGaussian
 from gala_mpi.learning.replay import FEW_NEW_ROWS, ReplayBuffer
-from gala_mpi.learning.sac import HEURISTICS, SAC
+from gala_mpi.learning.sac import HEURISTICS, SAC, caution
 
 UNIT = Box(-1, 1, (1,))
 ROW = transition_type(Observations.of(UNIT), Actions.of(UNIT))
@@ -69,10 +69,19 @@ def test_returns_follow_a_trajectory_up_to_an_end_or_a_gap(seed):
         assert (batch.discounts[place], batch.next_observations[place]) == expected
 
 
+def test_caution_ends_after_the_cautious_steps():
+    config = configured()
+    before, after = (caution(config, 0.0, transitions) for transitions in (14_999, 15_000))
+    assert after == (0.99, -0.5, 0.0)
+    assert before.gamma < after.gamma and before.target_entropy > after.target_entropy and before.action_penalty > 0
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("env", ["Pendulum-v1", "test_sac:Falls"])
-def test_three_in_five_targets_are_of_one_step(env):
-    algorithm, *_ = started(env=env, gamma=0.5, replay_ratio=0.01)
+@pytest.mark.parametrize(
+    ("env", "cautious_steps"), [("Pendulum-v1", 0), ("test_sac:Falls", 10**9), ("test_sac:Falls", 0)]
+)
+def test_three_in_five_targets_are_of_one_step(env, cautious_steps):
+    algorithm, *_ = started(env=env, cautious_steps=cautious_steps, gamma=0.5, replay_ratio=0.01)
     for _ in range(300):
         algorithm.advance(0.0, measure=False)
     # The first batches were drawn from fewer transitions.

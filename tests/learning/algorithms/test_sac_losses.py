@@ -1,4 +1,4 @@
-"""SAC's kernel gives the losses and gradients of its references in Python, and an edit of any term there is noticed."""
+"""SAC's kernel gives the losses and gradients of `losses.py`, and an edit of any term there is noticed."""
 
 import inspect
 
@@ -11,7 +11,9 @@ from gala_mpi.learning import sac as losses
 from gala_mpi.learning.replay import Batch
 from gala_mpi.learning.sac import SACAutograd, SACKernel
 
-WEIGHTS = losses.Weights(temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6)
+WEIGHTS = losses.Weights(
+    temperature=0.2, entropy_baseline=-1, target_pessimism=0.3, actor_pessimism=0.6, action_penalty=4
+)
 # Each edit changes one term of one function a little.
 EDITS = [
     ("pessimistic_value", "(first +", "(1.01 * first +"),
@@ -23,7 +25,8 @@ EDITS = [
     ("bellman_target", "return rewards", "return 1.01 * rewards"),
     ("bellman_target", "+ discounts", "+ 1.01 * discounts"),
     ("critic_loss", ".square()", ".abs().pow(2.01)"),
-    ("actor_loss", "* log_probs", "* 1.01 * log_probs"),
+    ("action_penalty", "/ 2", "/ 2.02"),
+    ("actor_loss", "= log_probs", "= 1.01 * log_probs"),
     ("actor_loss", "weights.actor_pessimism", "1.01 * weights.actor_pessimism"),
     ("actor_loss", "- pessimistic_value", "- 1.01 * pessimistic_value"),
 ]
@@ -52,7 +55,7 @@ def differentiate():
 
 
 def assert_agreement(differentiate):
-    advice = "src/learning/sac.c and learning/sac.py differ; change both"
+    advice = "src/learning/sac.c and sac/losses.py differ; change both"
     np.testing.assert_allclose(
         differentiate(SACKernel), differentiate(SACAutograd), rtol=1e-4, atol=1e-5, err_msg=advice
     )

@@ -70,6 +70,23 @@ ABLATIONS = [
         guard=True,
     ),
     experiment(
+        "cautious start",
+        "A critic with few transitions supports only a short horizon, and needs varied data. So the discount rises "
+        "and the target entropy falls. On ks alone the gain is 0.05 ± 0.03.",
+        "gantry ks",
+        constants={f"{SAC}.first_horizon": None, f"{SAC}.first_target_entropy": None},
+        seeds=10,
+        jointly=True,
+    ),
+    experiment(
+        "fading action penalty, small last layers",
+        "They keep many actuators near the middle while the critic is young.",
+        "halfcheetah",
+        constants={f"{SAC}.first_action_penalty": 0.0, f"{SAC}.output_gain": 1.0},
+        seeds=8,
+        jointly=True,
+    ),
+    experiment(
         "one-step targets",
         "A longer return holds the noise of later actions, so 60 % of the targets sum one reward.",
         "ks",
