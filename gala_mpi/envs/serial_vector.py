@@ -77,6 +77,8 @@ class SerialVectorEnv(RowVectorEnv):
         self._knows_instance = False
         self.paused: set[int] | None = None
         """None until the first call of `pause`."""
+        # What a paused row shows, with the layout for which it was made.
+        self._paused_row: tuple[Observations, Array] | None = None
         self.reports_failed_resets = False
         """Whether even an intolerant one reports a failed reset after an episode, and finishes the step."""
         self.before_reset: Callable[[int, Stepped], None] | None = None
@@ -168,9 +170,10 @@ class SerialVectorEnv(RowVectorEnv):
 
     def _fill_paused(self, observations: Array) -> None:
         """Fill the paused rows with values within the space's bounds, and a mask that allows every action."""
-        constant = np.clip(1, *self.observations.bounds).reshape(self.observations.shape)
-        for index in self.paused or ():
-            observations[self.simulator_rows(range(index, index + 1))] = constant
+        if self._paused_row is None or self._paused_row[0] is not self.observations:
+            self._paused_row = self.observations, np.clip(1, *self.observations.bounds).reshape(self.observations.shape)
+        by_simulator = observations.reshape(len(self.envs), self.agents, *self.observations.shape)
+        by_simulator[list(self.paused or ())] = self._paused_row[1]
 
     def reset(
         self, *, seed: int | list[int | None] | None = None, options: dict[str, Any] | None = None

@@ -24,7 +24,9 @@ from gala_mpi.control.controllers import ALLOWED_BASELINES, Controllers
 from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.instance import save_globals, seed_globals
 from gala_mpi.envs.spaces import KEY, Array, Masked, Observations, Space, find_mask
+from gala_mpi.envs.vector import surely_fit
 from gala_mpi.errors import ConfigError, at_home
+from gala_mpi.evaluation.actor import Actor
 from gala_mpi.evaluation.episodes import LONGEST_EPISODE
 from gala_mpi.evaluation.evaluator import Monitor
 from gala_mpi.evaluation.job import ProtocolOptions, prepare
@@ -33,7 +35,7 @@ from gala_mpi.evaluation.parameters import AUTO, MEMBERS, Learned, find
 from gala_mpi.evaluation.policy import check_unedited, closed_simulator, make_again, stored_spaces
 from gala_mpi.evaluation.results import Evaluation, conclude, store_warnings
 from gala_mpi.evaluation.runner import JobRunner
-from gala_mpi.learning.policies.networks import Policy, forbid
+from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.runs.datasets.replay import check_unused
 from gala_mpi.runs.json_files import read_space_description
 from gala_mpi.runs.run_folder import trained_config
@@ -195,10 +197,10 @@ def observation_rows(observations: Observations, batch: list[Any]) -> Array:
     if not batch:
         raise ValueError("got an empty batch; pass at least one observation")
     try:
-        rows = np.stack([observations.encode(one) for one in batch])
+        rows = np.array([observations.encode(one) for one in batch])
     except ValueError as error:
         raise ValueError(f"got an observation {error}; apply the wrappers that were used in training") from None
-    if rows.dtype.kind == "f" and not np.isfinite(rows).all():
+    if not surely_fit(rows) and not np.isfinite(rows).all():
         row, column = np.argwhere(~np.isfinite(rows).reshape(len(rows), -1))[0]
         raise ValueError(f"{observations.element(int(column))} is not finite (row {row})")
     return rows
@@ -251,8 +253,12 @@ class TrainedPolicy:
         seed: int | None,
     ) -> None:
         self._policy = policy
+        self._actor = Actor(policy, stages.applied.choices)
         self._stages = stages
         self._masked = masked
+        self._is_staged = not stages.is_empty
+        # Arrays of this shape and type are observations as they are.
+        self._row_format = (stages.measured.shape, stages.measured.dtype) if stages.measured.plain else None
         self._state_size = policy.state_size + stages.state_size
         # The state between calls that pass none, and its number of episodes.
         self._own_state: State = None
@@ -301,12 +307,10 @@ class TrainedPolicy:
             ValueError: An argument has the wrong shape, an observation is not finite, or a mask allows nothing.
             ConfigError: The base controller fails.
         """
-        batch = unbatched(self.observation_space, observation)
-        which = 0 if batch is None else slice(None)
-        if batch is None:
-            batch = [observation]
-            action_masks = None if action_masks is None else [action_masks]
-        rows = observation_rows(self._stages.measured, batch)
+        batch, rows, is_single = self._encode(observation)
+        which = 0 if is_single else slice(None)
+        if is_single and action_masks is not None:
+            action_masks = [action_masks]
         masks = None
         if self._masked or action_masks is not None:
             if self._masks is None:
@@ -318,14 +322,16 @@ class TrainedPolicy:
         states, controllers = self._continued(state, episode_start, len(rows))
 
         base = controllers.act(rows) if controllers else None
-        recurrent, states = np.split(states, [self._policy.state_size], 1)
+        recurrent = states[:, : self._actor.state_size]
+        states = states[:, self._actor.state_size :]
         inputs = self._stages.observe(states, rows, base)
-        outputs, _, following = self._policy.step(torch.from_numpy(inputs), torch.from_numpy(recurrent))
-        if masks is not None:
-            outputs = forbid(outputs, torch.from_numpy(masks))
-        policy_actions = self._stages.actions.decode(self._choose(outputs.detach(), deterministic))
-        actions, states = self._stages.act(states, policy_actions, Decision(inputs, base))
-        states = np.concatenate([following.detach().numpy(), states], 1)
+        noise = None if deterministic else self._actor.draw(len(rows), self._generator)
+        chosen, recurrent = self._actor.choose(inputs, recurrent, noise, masks)
+        actions = self._stages.actions.decode(chosen)
+        if self._is_staged:
+            actions, states = self._stages.act(states, actions, Decision(inputs, base))
+        if self._actor.state_size:
+            states = np.concatenate([recurrent, states], 1)
 
         next_state: State = states[which] if self._state_size else None
         if controllers:
@@ -333,6 +339,17 @@ class TrainedPolicy:
         self._own_state = next_state if keeps_state else None
         self._own_count = len(rows)
         return actions[which], next_state
+
+    def _encode(self, observation: Any) -> tuple[Any, Array, bool]:
+        """Return the observations one by one, their rows (N, ...), and whether only one was given, as no batch."""
+        if type(observation) is np.ndarray and observation.size and surely_fit(observation):
+            is_single = (observation.shape, observation.dtype) == self._row_format
+            if is_single or (observation.shape[1:], observation.dtype) == self._row_format:
+                rows = observation[None].copy() if is_single else observation.copy()
+                return rows, rows, is_single
+        batch = unbatched(self.observation_space, observation)
+        observations = [observation] if batch is None else batch
+        return observations, observation_rows(self._stages.measured, observations), batch is None
 
     def _continued(self, state: State, episode_start: Any, count: int) -> tuple[Array, Controllers | None]:
         """Return a copy of the states (count, size), and any base controllers, both reset where an episode begins."""
@@ -354,15 +371,6 @@ class TrainedPolicy:
             return states, None
         state.controllers.forget(begins)
         return states, state.controllers
-
-    def _choose(self, outputs: torch.Tensor, deterministic: bool) -> Array:
-        distribution = self._policy.distribution
-        rows = distribution.mode(outputs).clone()
-        if not deterministic:
-            noise = torch.empty(len(rows), distribution.noise, dtype=torch.float32)
-            distribution.draw(noise, self._generator)
-            distribution.choose(outputs, noise, rows)
-        return rows.numpy()
 
 
 def load_policy(

@@ -14,154 +14,19 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 
 import numpy as np
-from gymnasium.spaces import Box
 
 from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.simulators import Episode, Simulators, Step
-from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, has_bounds
-from gala_mpi.envs.steps import Bools
+from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import SUCCESS, info_means
+from gala_mpi.evaluation.measures import Actuation, measure_actuation
+from gala_mpi.evaluation.trajectories import StepLog, Trajectory
 from gala_mpi.settings import EnvironmentConfig
-from gala_mpi.signals import Signals
 
-# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
-NEAR_BOUND = 0.01
-# A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
-MOST_OBSERVATIONS = 1000
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
 LONGEST_EPISODE = 27_000
 AroundCall = Callable[[int], AbstractContextManager[object]]
-
-
-@dataclass(frozen=True)
-class Actuator:
-    """The use of one action dimension, in its own unit.
-
-    Attributes:
-        name: Its name and unit, such as "valve [%]".
-        travel: The sum of its absolute changes from an episode's first action on; the mean over episodes and agents.
-        largest_change: The largest from one step to the next.
-        at_bound: The share of steps in which it is within 1 % of its range from a bound.
-    """
-
-    name: str
-    travel: float
-    largest_change: float
-    at_bound: float
-
-
-@dataclass(frozen=True)
-class Actuation:
-    """The totals (k,) of an episode's actuators, over the `steps` of all its agents. `travel` is that of one agent."""
-
-    names: tuple[str, ...]
-    travel: Array
-    largest_change: Array
-    steps_at_bound: Array
-    steps: int
-
-
-class ActuatorStatistics:
-    """Follows the continuous actions of `count` rows, of which each simulator has one for each of its `agents`."""
-
-    def __init__(self, actions: Actions, count: int, agents: int) -> None:
-        box = actions.space
-        assert isinstance(box, Box)
-        self._names = tuple(actions.signal(index).label for index in range(actions.count))
-        self._agents = agents
-        low, high = (bound.ravel().astype(np.float64).clip(-UNBOUNDED, UNBOUNDED) for bound in (box.low, box.high))
-        margin = np.where(has_bounds(box).ravel(), NEAR_BOUND * (high - low), 0)
-        self._near_low = low + margin
-        self._near_high = high - margin
-        self._last = np.zeros((count, actions.count))
-        self._has_last = np.zeros(count, np.bool_)
-        self._travel = np.zeros_like(self._last)
-        self._largest = np.zeros_like(self._last)
-        self._at_bound = np.zeros_like(self._last)
-        self._steps = np.zeros(count, np.int64)
-
-    def note(self, applied: Array, valid: Bools, over: Bools) -> None:
-        """Add the `applied` actions (N, ...) of the `valid` rows. Where an episode is `over`, no change follows."""
-        actions = applied.reshape(self._last.shape).astype(np.float64)
-        changes = np.where((valid & self._has_last)[:, None], np.abs(actions - self._last), 0)
-        self._travel += changes
-        np.maximum(self._largest, changes, out=self._largest)
-        self._at_bound += valid[:, None] & ((actions <= self._near_low) | (actions >= self._near_high))
-        self._steps += valid
-        self._last[valid] = actions[valid]
-        self._has_last = (self._has_last | valid) & ~over
-
-    def finish(self, simulator: int) -> Actuation:
-        """Return the totals of a simulator's episode, and begin those of its next one at 0."""
-        rows = slice(simulator * self._agents, (simulator + 1) * self._agents)
-        travel = self._travel[rows].sum(0) / max(np.count_nonzero(self._steps[rows]), 1)
-        steps = int(self._steps[rows].sum())
-        actuation = Actuation(self._names, travel, self._largest[rows].max(0), self._at_bound[rows].sum(0), steps)
-        for totals in (self._travel, self._largest, self._at_bound, self._steps, self._has_last):
-            totals[rows] = 0
-        return actuation
-
-
-def summarise_actuators(episodes: Sequence[Actuation]) -> list[Actuator]:
-    """Summarise each actuator over all these episodes."""
-    if not episodes:
-        return []
-    travel = np.mean([one.travel for one in episodes], 0)
-    largest = np.max([one.largest_change for one in episodes], 0)
-    at_bound = np.sum([one.steps_at_bound for one in episodes], 0) / max(sum(one.steps for one in episodes), 1)
-    columns = zip(episodes[0].names, travel.tolist(), largest.tolist(), at_bound.tolist(), strict=True)
-    return [Actuator(*column) for column in columns]
-
-
-@dataclass
-class Trajectory:
-    """The steps of the first simulator, in the environment's units. Images and action masks are left out.
-
-    Attributes:
-        observations: The names and units of the observations.
-        actions: The names and units of the actions.
-        agents: The simulator's number of agents.
-        columns: The places of the `observations` in a flat row.
-        left_out: The number of observations beyond MOST_OBSERVATIONS.
-        signals: What the environment declares.
-        steps: Each is (agents, observations + actions + 1), float64: the observation before the action, the action and
-            its reward. The row of an agent that did not act is NaN.
-    """
-
-    observations: list[str]
-    actions: list[str]
-    agents: int
-    columns: Array
-    left_out: int
-    signals: Signals
-    steps: list[Array] = field(default_factory=list)
-
-    @classmethod
-    def empty(cls, simulators: Simulators) -> Trajectory:
-        """Make one without steps, with the names of these simulators' observations and actions."""
-        space = simulators.observations.unmasked
-        numbers = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in space.parts]))
-        columns = numbers[:MOST_OBSERVATIONS]
-        return cls(
-            observations=[space.element(column) for column in columns],
-            actions=[simulators.actions.signal(index).label for index in range(simulators.actions.count)],
-            agents=simulators.agents,
-            columns=columns,
-            left_out=len(numbers) - len(columns),
-            signals=simulators.chain.signals,
-        )
-
-    def note(self, observations: Array, acting: Array, step: Step) -> None:
-        """Add the `step` that followed `observations` (N, ...), in which the rows `acting` (N,) took part."""
-        assert step.applied_actions is not None
-        observed, actions, rewards = (
-            values[: self.agents].reshape(self.agents, -1)
-            for values in (observations, step.applied_actions, step.rewards)
-        )
-        rows = np.concatenate([observed[:, self.columns], actions, rewards], 1, dtype=np.float64)
-        rows[~acting[: self.agents]] = np.nan
-        self.steps.append(rows)
 
 
 @dataclass(frozen=True)
@@ -201,6 +66,16 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
     processes = min(trained.workers * trained.simulator_groups, trained.simulators)
     workers = max(processes, math.ceil(count * processes / trained.simulators))
     return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
+
+
+def with_all_simulators(of_rank: EnvironmentConfig, episodes: int) -> EnvironmentConfig:
+    """Give a lone evaluating rank the simulators of the whole job, if training dealt them out to its ranks.
+
+    The policy is then asked for several at once. That gains nothing for workers, or for costly simulators.
+    """
+    if of_rank.total_simulators is None or of_rank.workers or find_kind(of_rank).traits.is_costly:
+        return of_rank
+    return replace(of_rank, simulators=max(of_rank.simulators, min(of_rank.total_simulators, episodes, BLOCK_SIZE)))
 
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
@@ -282,10 +157,9 @@ class Round:
         self._pauses = False
         self._finished = np.arange(simulators.count // self._agents) >= len(numbers)
         self._crashes = np.zeros(len(self._finished), np.int64)
-        self._digests = [hashlib.blake2b(digest_size=8) for _ in numbers]
-        self._trajectory = Trajectory.empty(simulators) if records else None
-        actions = simulators.actions
-        self._actuators = None if actions.choices else ActuatorStatistics(actions, simulators.count, self._agents)
+        self._running = ~self._finished.repeat(self._agents)
+        self._records = records
+        self._log = StepLog(simulators, len(numbers), records=records)
         self._episodes: dict[int, EvaluatedEpisode] = {}
 
     @property
@@ -296,7 +170,7 @@ class Round:
     @property
     def is_over(self) -> bool:
         """Whether all episodes have ended."""
-        return bool(self._finished.all())
+        return len(self._episodes) == len(self.numbers)
 
     def reset(self, seed: int, noise_seed: int = 0) -> Array:
         """Start new episodes with consecutive seeds, and return their observations (N, ...).
@@ -326,38 +200,27 @@ class Round:
     def step(self) -> Step:
         """Ask the controller, and advance all simulators once."""
         simulators = self.simulators
-        observations = self._observations
-        acting = ~self._finished.repeat(self._agents)
-        if (present := simulators.present) is not None:
-            acting &= present
-        self._digest(observations)
+        # A vector may use its array again.
+        observations = self._observations.copy()
+        present = simulators.present
+        acting = self._running if present is None else self._running & present
         actions = self._controller.act(observations, acting)
-        self._digest(actions)
         with self._around_call(self._steps):
             step = simulators.take(actions)
         self._steps += 1
         self._observations = step.observations
-        self._controller.forget(step.over)
-
-        self._digest(step.rewards)
-        if self._actuators and step.applied_actions is not None:
-            self._actuators.note(step.applied_actions, step.valid, step.over)
-        if self._trajectory and not self._finished[0]:
-            self._trajectory.note(observations, acting, step)
-        self._finish_episodes(step)
+        self._log.note(observations, actions if step.applied_actions is None else step.applied_actions, acting, step)
+        has_ended = np.count_nonzero(step.over)
+        if has_ended:
+            self._controller.forget(step.over)
+        if has_ended or step.episodes or self._steps >= self._max_steps:
+            self._finish_episodes(step)
         return step
-
-    def _digest(self, values: Array) -> None:
-        for index, digest in enumerate(self._digests):
-            if not self._finished[index]:
-                digest.update(values[index * self._agents : (index + 1) * self._agents].tobytes())
 
     def _finish_episodes(self, step: Step) -> None:
         for episode in step.episodes:
             if not episode.broken:
                 self._finish(episode, cut=False)
-            elif self._actuators:
-                self._actuators.finish(episode.env_index)
         # A crash in an episode's first step leaves no episode, but it shows in the flags.
         has_crashed = (step.truncated & ~step.valid).reshape(-1, self._agents).any(1)
         self._crashes += has_crashed & ~self._finished
@@ -374,10 +237,8 @@ class Round:
         if self._finished[index]:
             return
         self._finished[index] = True
-        trajectory = self._trajectory if index == 0 else None
-        if trajectory:
-            # Earlier steps are those of episodes that a crash broke off.
-            del trajectory.steps[: -episode.length]
+        self._running = ~self._finished.repeat(self._agents)
+        trajectory, digest = self._log.finish(index, episode.length)
         self._episodes[index] = EvaluatedEpisode(
             number=self.numbers[index],
             episode_return=episode.episode_return,
@@ -385,10 +246,10 @@ class Round:
             cut=cut,
             values=dict(episode.values),
             crashes=int(self._crashes[index]),
-            trajectory=trajectory,
+            trajectory=trajectory if self._records and index == 0 else None,
             start=self._starts[index],
-            digest=self._digests[index].digest(),
-            actuation=self._actuators.finish(index) if self._actuators else None,
+            digest=digest,
+            actuation=measure_actuation(trajectory, self.simulators.actions),
         )
 
 

@@ -7,6 +7,7 @@ reports. Further conditions and disturbances follow on all ranks.
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib.util
 import logging
 import time
@@ -133,6 +134,9 @@ class _EvaluatingRank:
         # Only now: torch takes seconds to import, and a bad option should be reported at once.
         from gala_mpi.evaluation.runner import JobRunner
 
+        # Garbage is collected whenever simulators are made anew, and torch's objects would take 0.1 s each time.
+        gc.freeze()
+        cleanup.callback(gc.unfreeze)
         self._options = options
         self._job = job
         self._comm = comm

@@ -102,7 +102,8 @@ class FreshSimulators:
         self._restore_generators = save_globals()
         self.no_worker = ""
         may_share_state = self._kind.describe().may_share_state
-        needs_worker = own_process and not config.workers and may_share_state
+        # A model that forgets its episodes has had a new instance for each of them, in one process.
+        needs_worker = own_process and not config.workers and may_share_state and not self._kind.traits.forgets_episodes
         self.current = self._make_in_worker() if needs_worker else self._make()
         shares_workers = 0 < config.workers < config.simulators and not self._isolated
         if isolated is None and shares_workers and may_share_state and not self.kept:
@@ -199,6 +200,8 @@ def make_controller(
         from gala_mpi.evaluation.policy import NetworkController
 
         source = NetworkController(source, stages.actions, agents=simulators.agents, greedy=greedy)
+        if stages.is_empty and disturbance is None:
+            return source
     return DeployedController(
         source, stages, simulators.count, is_network=is_network, disturbance=disturbance, deviations=deviations
     )

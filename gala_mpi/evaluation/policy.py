@@ -19,6 +19,7 @@ from gala_mpi.envs.simulators import RankSimulators, Simulators
 from gala_mpi.envs.spaces import Actions, Array, Observations, SpaceError, named
 from gala_mpi.envs.steps import Bools
 from gala_mpi.errors import ConfigError, UsageError
+from gala_mpi.evaluation.actor import Actor
 from gala_mpi.evaluation.options import RunOptions
 from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.files import first_line
@@ -56,7 +57,7 @@ class NetworkController(BatchController):
     """
 
     def __init__(self, policy: Policy, actions: Actions, *, agents: int = 1, greedy: bool = True) -> None:
-        self._policy = policy
+        self._actor = Actor(policy, actions.choices)
         self._actions = actions
         self._block_rows = BLOCK_SIZE * agents
         self._greedy = greedy
@@ -64,23 +65,18 @@ class NetworkController(BatchController):
 
     def begin(self, seed: int, rows: range) -> None:
         """Start an episode in each row, with the noise of these places in a block."""
-        self._rows = slice(rows.start, rows.stop)
+        self._rows = np.array(rows)
         self._generator = torch.Generator().manual_seed(seed)
-        noise_rows = max(self._block_rows, rows.stop)
-        self._noise = torch.zeros(noise_rows, self._policy.distribution.noise, dtype=torch.float32)
-        self._state = torch.zeros(len(rows), self._policy.state_size, dtype=torch.float32)
+        self._state = np.zeros((len(rows), self._actor.state_size), np.float32)
 
-    @torch.no_grad()
     def choose(self, inputs: Array) -> Array:
         """Return the network's rows (N, k) for its inputs (N, ...), before they are decoded."""
-        outputs, _, self._state = self._policy.step(torch.from_numpy(inputs), self._state)
-        distribution = self._policy.distribution
-        if self._greedy:
-            return distribution.mode(outputs).numpy()
-        distribution.draw(self._noise[: self._block_rows], self._generator)
-        rows = torch.empty_like(distribution.mode(outputs))
-        distribution.choose(outputs, self._noise[self._rows], rows)
-        return rows.numpy()
+        noise = None
+        if not self._greedy:
+            # Rows beyond the block have no episode, so any noise serves them.
+            noise = self._actor.draw(self._block_rows, self._generator).take(self._rows, 0, mode="clip")
+        rows, self._state = self._actor.choose(inputs, self._state, noise)
+        return rows
 
     def act(self, observations: Array, where: Bools | None = None) -> Array:
         """Choose the decoded actions of all rows."""
@@ -88,7 +84,7 @@ class NetworkController(BatchController):
 
     def forget(self, rows: Bools) -> None:
         """Clear the recurrent state of these rows (N,)."""
-        self._state[torch.from_numpy(rows)] = 0
+        self._state[rows] = 0
 
 
 def check_unedited(run: Path, name: str) -> dict[str, str]:

@@ -20,9 +20,10 @@ import numpy.typing as npt
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.episode_means import info_means
 from gala_mpi.errors import UsageError
-from gala_mpi.evaluation.episodes import Actuator, EvaluatedEpisode, cap_failures, shortfalls, summarise_actuators
+from gala_mpi.evaluation.episodes import EvaluatedEpisode, cap_failures, shortfalls
 from gala_mpi.evaluation.evaluator import CaseResult
 from gala_mpi.evaluation.job import Job
+from gala_mpi.evaluation.measures import Actuator, summarise_actuators
 from gala_mpi.evaluation.options import RUN
 from gala_mpi.files import first_line
 from gala_mpi.runs.evaluations import (

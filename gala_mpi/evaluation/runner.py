@@ -13,14 +13,16 @@ import torch
 
 from gala_mpi.control.controllers import RANDOM, BatchController, make_baseline
 from gala_mpi.control.policy_view import policy_spaces
+from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.episodes import laid_out, longest_episode
+from gala_mpi.evaluation.episodes import laid_out, longest_episode, with_all_simulators
 from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, FreshSimulators, Monitor, Observer
 from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.policy import as_trained, check_unedited, make_again, place_simulators
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.runs.datasets.replay import record_evaluation
 from gala_mpi.runs.json_files import compare_signals
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import kind_and_text
 
 log = logging.getLogger(__name__)
@@ -37,6 +39,7 @@ class JobRunner:
         rendered: Whether the first simulator must give pictures.
         borrowed: Whether the environment is the caller's single instance, which stays in this process.
         has_further_cases: Whether other cases follow the plain one.
+        make: Makes a simulator together with the ranks that share it. All controllers then use that one.
 
     Attributes:
         evaluator: Runs the plain case, and any others.
@@ -55,6 +58,7 @@ class JobRunner:
         rendered: bool = False,
         borrowed: bool = False,
         has_further_cases: bool = False,
+        make: MakeEnv | None = None,
     ) -> None:
         self._job = job
         self._rank = rank
@@ -63,23 +67,38 @@ class JobRunner:
         self.is_recorded = True
         options = job.options
         episodes = job.count_episodes(job.config.environment)
-        environment = laid_out(job.config.environment, episodes, options.simulators)
+        inherited = laid_out(job.config.environment, episodes, options.simulators)
         if borrowed:
-            environment = replace(environment, simulators=1, workers=0, max_env_restarts=0)
-        site = place_simulators(options.run, job.config, options.seed, rank * environment.simulators)
-        with monitor.around_start(), contextlib.ExitStack() as on_error:
-            simulators = FreshSimulators(
+            inherited = replace(inherited, simulators=1, workers=0, max_env_restarts=0)
+        is_fixed = borrowed or make is not None or options.simulators is not None or ranks > 1
+        environment = inherited if is_fixed else with_all_simulators(inherited, episodes)
+
+        def make_simulators(environment: EnvironmentConfig) -> FreshSimulators:
+            site = place_simulators(options.run, job.config, options.seed, rank * environment.simulators)
+            is_single = (options.simulators or max(job.config.environment.simulators, environment.simulators)) == 1
+            return FreshSimulators(
                 environment,
                 len(os.sched_getaffinity(0)) if ranks == 1 else 1,
+                make or make_one,
                 # Constructors draw what they drew on rank 0 in training, on whichever rank.
                 stream=(job.config.run.seed, 0),
                 site=replace(site, trained_run=options.run),
                 rendered=rendered,
-                kept=borrowed,
+                kept=borrowed or make is not None,
                 find_masks=options.run is None and RANDOM in options.baseline,
                 # A model that is used one at a time may allow no second instance in its process.
-                own_process=self._compares and (options.simulators or job.config.environment.simulators) == 1,
+                own_process=self._compares and is_single,
             )
+
+        with monitor.around_start(), contextlib.ExitStack() as on_error:
+            try:
+                simulators = make_simulators(environment)
+            except ConfigError:
+                # Training has shown only that a process can hold its own number.
+                if environment == inherited:
+                    raise
+                environment = inherited
+                simulators = make_simulators(environment)
             on_error.callback(simulators.close)
             self.evaluator = Evaluator(simulators, options.seed, monitor, greedy=options.greedy, is_untried=True)
             max_steps = options.max_episode_steps or longest_episode(environment, simulators.current)

@@ -11,8 +11,9 @@ import gala_mpi
 from gala_mpi import Signal, Signals
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.evaluation import eval_report as report
-from gala_mpi.evaluation.episodes import ActuatorStatistics, summarise_actuators
 from gala_mpi.evaluation.job import ProtocolOptions, prepare
+from gala_mpi.evaluation.measures import measure_actuation, summarise_actuators
+from gala_mpi.evaluation.trajectories import Trajectory
 
 
 class Counter(gymnasium.Env):
@@ -55,12 +56,8 @@ def test_discrete_actions_have_none():
 
 
 def test_only_agents_that_act_count_and_one_that_returns_has_not_moved():
-    statistics = ActuatorStatistics(Actions.of(Box(-1, 1, (1,))), 3, agents=3)
-    for actions, valid, over in [
-        ([0, 1, 1], [1, 1, 0], [0, 1, 1]),
-        ([0.5, -1, -1], [1, 0, 0], [0, 1, 1]),
-        ([0.25, 0, 1], [1, 1, 0], [1, 1, 1]),
-    ]:
-        statistics.note(np.array(actions), np.bool_(valid), np.bool_(over))
-    (found,) = summarise_actuators([statistics.finish(0)])
+    nan = np.nan
+    applied = np.array([[0, 1, nan], [0.5, nan, nan], [0.25, 0, nan]])
+    trajectory = Trajectory([], ["valve"], np.arange(0), 0, Signals(), np.stack([applied, 0 * applied], 2))
+    (found,) = summarise_actuators([measure_actuation(trajectory, Actions.of(Box(-1, 1, (1,))))])
     assert (found.travel, found.largest_change, found.at_bound) == pytest.approx((0.75 / 2, 0.5, 1 / 5))

@@ -1,0 +1,123 @@
+"""The steps of the episodes of a round: their digests, and their numbers as trajectories.
+
+A step of a cheap simulator takes microseconds, so a step is only put aside. Many are then sorted by episode at once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from gala_mpi.envs.simulators import Simulators, Step
+from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.steps import Bools
+from gala_mpi.signals import Signals
+
+# A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
+MOST_OBSERVATIONS = 1000
+# The observations that are put aside stay within the caches.
+MOST_PENDING_BYTES = 2**18
+
+
+@dataclass(frozen=True)
+class Trajectory:
+    """The steps of one episode, in the environment's units. Images and action masks are left out.
+
+    Attributes:
+        observations: The names and units of the observations.
+        actions: The names and units of the actions.
+        columns: The places of the `observations` in a flat row.
+        left_out: The number of observations that it lacks, images aside.
+        signals: What the environment declares.
+        steps: (T, agents, observations + actions + 1), float64: the observation before the action, the action and its
+            reward. The row of an agent that did not act is NaN.
+    """
+
+    observations: list[str]
+    actions: list[str]
+    columns: Array
+    left_out: int
+    signals: Signals
+    steps: Array
+
+    @classmethod
+    def empty(cls, simulators: Simulators, most_observations: int) -> Trajectory:
+        """Make one without steps, for the actions and the first observations of these simulators."""
+        space = simulators.observations.unmasked
+        numbers = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in space.parts]))
+        columns = numbers[:most_observations]
+        return cls(
+            observations=[space.element(column) for column in columns],
+            actions=[simulators.actions.signal(index).label for index in range(simulators.actions.count)],
+            columns=columns,
+            left_out=len(numbers) - len(columns),
+            signals=simulators.chain.signals,
+            steps=np.zeros((0, simulators.agents, len(columns) + simulators.actions.count + 1)),
+        )
+
+    @property
+    def agents(self) -> int:
+        """The simulator's number of agents."""
+        return int(self.steps.shape[1])
+
+    @property
+    def applied(self) -> Array:
+        """The actions (T, agents, k)."""
+        return self.steps[..., len(self.columns) : -1]
+
+
+class StepLog:
+    """Follows one episode in each of the first `episodes` simulators.
+
+    If it `records`, the first trajectory has the observations. The others have only actions and rewards.
+    """
+
+    def __init__(self, simulators: Simulators, episodes: int, *, records: bool) -> None:
+        self._simulators = simulators.count // simulators.agents
+        brief = Trajectory.empty(simulators, 0)
+        self._blanks = [brief] * episodes
+        if records:
+            self._blanks[0] = Trajectory.empty(simulators, MOST_OBSERVATIONS)
+        # By the simulators whose episodes have not ended.
+        self._tables: dict[int, list[Array]] = {index: [] for index in range(episodes)}
+        self._digests = [hashlib.blake2b(digest_size=8) for _ in range(episodes)]
+        self._pending: list[tuple[Array, Array, Array, Bools]] = []
+
+    def note(self, observations: Array, actions: Array, acting: Bools, step: Step) -> None:
+        """Add a step. The first three arrays must not change afterwards.
+
+        Args:
+            observations: What the rows showed before it (N, ...).
+            actions: What the environment got (N, ...).
+            acting: The rows that took part (N,).
+            step: What the simulators gave.
+        """
+        self._pending.append((observations, actions, step.rewards, acting))
+        if len(self._pending) * observations.nbytes > MOST_PENDING_BYTES:
+            self._sort_pending()
+
+    def finish(self, index: int, length: int) -> tuple[Trajectory, bytes]:
+        """Return the last `length` steps of a simulator, and a digest of all its observations, actions and rewards.
+
+        Earlier steps are those of episodes that a crash broke off.
+        """
+        self._sort_pending()
+        steps = np.concatenate(self._tables.pop(index))[-length:]
+        return replace(self._blanks[index], steps=steps), self._digests[index].digest()
+
+    def _sort_pending(self) -> None:
+        if not self._pending:
+            return
+        # Each becomes (steps, simulators, agents, numbers).
+        shape = len(self._pending), self._simulators, self._blanks[0].agents, -1
+        streams = zip(*self._pending, strict=True)
+        observations, actions, rewards, acting = (np.array(stream).reshape(shape) for stream in streams)
+        self._pending.clear()
+        for index, tables in self._tables.items():
+            parts = observations[:, index], actions[:, index], rewards[:, index]
+            self._digests[index].update(np.concatenate([part.view(np.uint8) for part in parts], 2).data)
+            table = np.concatenate([parts[0][..., self._blanks[index].columns], *parts[1:]], 2, dtype=np.float64)
+            table[~acting[:, index, :, 0]] = np.nan
+            tables.append(table)
