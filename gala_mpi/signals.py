@@ -1,4 +1,4 @@
-"""The names and units of an environment's observations and actions, and its control period.
+"""The names and units of an environment's observations and actions, its control period, and its goals.
 
 An environment declares them in its attribute `signals`, and the run stores them in signals.json.
 """
@@ -73,6 +73,66 @@ class Signal:
 
 
 @dataclass(frozen=True)
+class Tracking:
+    """An observation that is to follow a set point without a lasting offset.
+
+    Attributes:
+        signal: Its place among the observations.
+        set_point: That of its set point; None if this is a number.
+        constant: That number.
+        price: What the reward charges in a step for each unit of error. It is 0 if the task's own reward does that.
+        shifts: How far each observation is moved, as the policy sees it, by one unit of trim.
+        rate: The share of a lasting error that is added to the trim in a step.
+        largest_trim: The bound on the trim's size.
+    """
+
+    signal: int
+    set_point: int | None
+    constant: float
+    price: float
+    shifts: tuple[float, ...]
+    rate: float
+    largest_trim: float
+
+
+@dataclass(frozen=True)
+class Limit:
+    """An observation that is to stay between two bounds.
+
+    Attributes:
+        signal: Its place among the observations.
+        low: The lower bound, as the user gave it. It may be infinite.
+        high: The upper bound, likewise.
+        price: What the reward charges in a step for each unit beyond them.
+        largest_back_off: The most by which a learner moves a bound inwards.
+    """
+
+    signal: int
+    low: float
+    high: float
+    price: float
+    largest_back_off: float
+
+
+@dataclass(frozen=True)
+class Goals:
+    """The signals that a task file tracks and limits, in the order of its sections. It is false if there are none."""
+
+    tracked: tuple[Tracking, ...] = ()
+    limits: tuple[Limit, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.tracked or self.limits)
+
+    def fit(self, observations: int) -> bool:
+        """Return whether the goals can be those of an environment with this number of observations."""
+        places = [one.signal for one in self.limits]
+        places += [place for one in self.tracked for place in (one.signal, one.set_point or 0)]
+        has_all_shifts = all(len(one.shifts) == observations for one in self.tracked)
+        return has_all_shifts and all(0 <= place < observations for place in places)
+
+
+@dataclass(frozen=True)
 class Signals:
     """What an environment's numbers mean. Set it as the attribute `signals` of the environment, or of a wrapper.
 
@@ -80,6 +140,7 @@ class Signals:
         observations: A `Signal` for each number of a Box, in C order. If empty, they are named by their places.
         actions: Likewise for each action dimension.
         period_s: The simulated seconds from one action to the next; None if that is not known.
+        goals: What a task file's `[track]` and `[limits]` ask of the observations. Other environments leave it out.
 
     Raises:
         ValueError: An element is no `Signal`, or the period is not a positive number.
@@ -88,6 +149,7 @@ class Signals:
     observations: tuple[Signal, ...] = ()
     actions: tuple[Signal, ...] = ()
     period_s: float | None = None
+    goals: Goals = field(default_factory=Goals, kw_only=True)
 
     def __post_init__(self) -> None:
         for side in ("observations", "actions"):
@@ -95,6 +157,8 @@ class Signals:
             if not all(isinstance(signal, Signal) for signal in given):
                 raise ValueError(f"{side} must be a sequence of Signal(name, unit), not {given!r:.80}")
             object.__setattr__(self, side, given)
+        if not self.goals.fit(len(self.observations)):
+            raise ValueError("the goals name other observations than there are")
         period_s: object = self.period_s
         if period_s is not None:
             if (

@@ -38,7 +38,7 @@ def policy_spaces(
 
 def policy_view(config: EnvironmentConfig, simulators: Simulators) -> Simulators:
     """Give the simulators the spaces of the network. Their layout must be final. Raises ConfigError."""
-    stages = Stages(config, simulators.observations, simulators.actions)
+    stages = Stages(config, simulators.observations, simulators.actions, trims=False)
     if config.disturb:
         check_disturbable(simulators)
     elif stages.is_empty:

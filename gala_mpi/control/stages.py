@@ -1,6 +1,6 @@
 """The stages between a plant and a policy's network, and the one place that composes them.
 
-    observation -> + base action -> + last action -> window of the history -> network
+    observation -> trim -> + base action -> + last action -> window of the history -> network
     network -> + base action or last action -> rate limit -> whole numbers -> ramp -> applied action
 
 The stages are pure functions of a *state*: one row of float32 for each episode, which is zero at its start. They take
@@ -29,7 +29,7 @@ from gala_mpi.envs.spaces import Actions, Array, Observations, Space, has_bounds
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.environment import UNLIMITED
-from gala_mpi.signals import Signal
+from gala_mpi.signals import Goals, Signal
 
 LIMIT_SETTING = "max_action_change"
 # The difference of two such actions still fits into float32.
@@ -38,6 +38,8 @@ LARGEST_ACTION = 1e38
 STATE_ROUNDING = 2.0**-46
 # Rounding may cost at most this share of a limit.
 MOST_LOSS = 0.01
+# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
+NEAR_BOUND = 0.01
 
 
 class Decision(NamedTuple):
@@ -237,6 +239,86 @@ class RateLimit(Stage):
         return replace(moves, signals=self.applied.signals)
 
 
+class Trim(Stage):
+    """[track]: an integrator for each of t tracked signals, which shifts what the network sees until no offset is left.
+
+    It integrates only the lasting part of an error: the lesser of the error and its running mean, if their signs agree.
+    So a step of the set point hardly winds it up. A trim may always shrink. It does not grow while fewer than t
+    actuators are free, which one is not that stays at a bound. Nor does it while a limit is violated, unless that is
+    the signal's own, and the error leads back inside.
+
+    The state (n, 2 t + k) is the trims, the errors' running means, and the bound at which each action was: -1, 0 or 1.
+
+    Attributes:
+        shifts: How far a unit of each trim moves each of the D observations, (t, D). All arrays are float64.
+        error_weights: The errors are the sums of the observations with these weights (t, D), plus the `constants` (t,).
+        rates: The share (t,) of an error that enters the trim and the running mean in a step.
+        largest: The bound (t,) on each trim's size.
+        allowed: The lower and upper limit (2, D) of each observation.
+        free: The range (2, k) within which an action is not at a bound.
+    """
+
+    state_name = "the trim of the set points"
+
+    def __init__(self, goals: Goals, observations: Observations, actions: Actions) -> None:
+        box = actions.space
+        if not isinstance(box, spaces.Box):
+            raise ConfigError.because("wrapper", "[track] needs continuous actions; leave the wrapper out")
+        self._count = len(goals.tracked)
+        self._dtype = observations.dtype
+        self.state_size = 2 * self._count + actions.count
+        self.shifts = np.array([one.shifts for one in goals.tracked])
+        self.error_weights = np.zeros_like(self.shifts)
+        for weights, one in zip(self.error_weights, goals.tracked, strict=True):
+            weights[one.signal] = -1
+            if one.set_point is not None:
+                weights[one.set_point] = 1
+        self.constants = np.array([one.constant for one in goals.tracked])
+        self.rates = np.array([one.rate for one in goals.tracked])
+        self.largest = np.array([one.largest_trim for one in goals.tracked])
+        self.allowed = np.outer([-np.inf, np.inf], np.ones(self.shifts.shape[1]))
+        for limit in goals.limits:
+            self.allowed[:, limit.signal] = limit.low, limit.high
+        low, high = (bound.ravel().astype(np.float64) for bound in (box.low, box.high))
+        self.free = np.array([low + NEAR_BOUND * (high - low), high - NEAR_BOUND * (high - low)])
+
+    def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
+        """Shift the observations by the trims."""
+        return cast(flat(observations, self.shifts.shape[1], np.float64) + self._shift(states), self._dtype)
+
+    def interpret(self, states: Rows, actions: Rows, decision: Decision) -> tuple[Rows, Rows]:
+        """Integrate the errors. The network's inputs begin with the shifted observations."""
+        arrays = library(states)
+        count = self._count
+        trims = cast(states[:, :count], np.float64)
+        means = cast(states[:, count : 2 * count], np.float64)
+        measured = cast(decision.inputs[:, : self.shifts.shape[1]], np.float64) - self._shift(states)
+        errors = (measured[:, None] * constant(self.error_weights, states)).sum(2) + constant(self.constants, states)
+        rates = constant(self.rates, states)
+        means = means + rates * (errors - means)
+        zeros = arrays.zeros_like(means)
+        lasting = between(errors, arrays.minimum(means, zeros), arrays.maximum(means, zeros))
+
+        sides = _sides(flat(actions, self.free.shape[1], np.float64), self.free)
+        free = cast(sides * cast(states[:, 2 * count :], np.float64) <= 0, np.float64).sum(1)
+        violations = _sides(measured, self.allowed)[:, None]
+        helps = violations * constant(self.error_weights, states) * errors[:, :, None] > 0
+        may_grow = (free[:, None] >= count) & (cast((violations != 0) & ~helps, np.float64).sum(2) == 0)
+        reach = arrays.where(may_grow, constant(self.largest, states), abs(trims))
+        trims = between(trims + rates * lasting, -reach, reach)
+        return actions, cast(side_by_side([trims, means, sides]), np.float32)
+
+    def _shift(self, states: Rows) -> Rows:
+        trims = cast(states[:, : self._count], np.float64)
+        return (trims[:, :, None] * constant(self.shifts, states)).sum(1)
+
+
+def _sides(rows: Rows, bounds: Array) -> Rows:
+    """Return -1 where the rows (n, m) are below their `bounds` (2, m), 1 where they are above, and else 0."""
+    low, high = (constant(bound, rows) for bound in bounds)
+    return cast(rows > high, np.float64) - cast(rows < low, np.float64)
+
+
 class Rounding(Stage):
     """Rounds the actions that are whole numbers (`is_whole`), and gives all the shape and type of their space."""
 
@@ -292,6 +374,7 @@ class Stages:
         observations: The environment's observations.
         actions: The environment's actions, whose signals say which are whole numbers, and which ramp.
         ramps: Whether to follow the ramps. Only exports do: a simulator ramps by itself.
+        trims: Whether to trim the set points. Training does not, so that its transitions show the plant as it is.
 
     Attributes:
         measured: The environment's observations.
@@ -307,7 +390,13 @@ class Stages:
     """
 
     def __init__(
-        self, config: EnvironmentConfig, observations: Observations, actions: Actions, *, ramps: bool = False
+        self,
+        config: EnvironmentConfig,
+        observations: Observations,
+        actions: Actions,
+        *,
+        ramps: bool = False,
+        trims: bool = True,
     ) -> None:
         self.measured = self.extended = observations
         self.applied = self.actions = actions
@@ -322,13 +411,16 @@ class Stages:
         self.history = History.of(config, self.extended, self.actions)
         self.observations = self.history.observations if self.history else self.extended
         window = HistoryStage(self.history) if self.history else None
+        goals = observations.goals
+        self.trim = Trim(goals, observations, actions) if trims and goals.tracked else None
         self.rounding = Rounding(actions)
         has_ramps = not actions.choices and any(signal.ramp_from is not None for signal in actions.signals)
         self.ramp = Ramp(actions) if ramps and has_ramps else None
 
-        self._towards_network = [stage for stage in (self.correction, self.limit, window) if stage]
+        self._towards_network = [stage for stage in (self.trim, self.correction, self.limit, window) if stage]
         # Rounding follows the limit, so that small moves add up to a whole step.
-        self.chain = [stage for stage in (window, self.correction, self.limit, self.rounding, self.ramp) if stage]
+        in_order = window, self.correction, self.limit, self.trim, self.rounding, self.ramp
+        self.chain = [stage for stage in in_order if stage]
         self.state_size = 0
         for stage in self.chain:
             stage.columns = slice(self.state_size, self.state_size + stage.state_size)

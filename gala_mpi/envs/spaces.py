@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 
-from gala_mpi.signals import Signal, Signals
+from gala_mpi.signals import Goals, Signal, Signals
 
 if TYPE_CHECKING:
     # Workers have no use for it, and it takes seconds to load.
@@ -214,6 +214,8 @@ class Observations:
     """Under --action-masks: the observations themselves. Rows are then flat and end with the mask, which is no part."""
     signals: tuple[Signal, ...] = field(default=(), compare=False)
     """The names and units of a row's first numbers, where the environment declares them."""
+    goals: Goals = field(default_factory=Goals, compare=False)
+    """What the task asks of those numbers."""
 
     @classmethod
     def of(cls, space: Space) -> Observations:
@@ -541,4 +543,5 @@ def named(observations: Observations, actions: Actions, signals: Signals) -> tup
         if given and len(given) != count:
             raise SpaceError(f"its signals name {len(given)} {side}, but its space has {count}; name each one")
     inner = observations.inner and replace(observations.inner, signals=signals.observations)
-    return replace(observations, signals=signals.observations, inner=inner), replace(actions, signals=signals.actions)
+    observations = replace(observations, signals=signals.observations, goals=signals.goals, inner=inner)
+    return observations, replace(actions, signals=signals.actions)

@@ -18,7 +18,7 @@ import gymnasium
 from gymnasium import spaces, wrappers
 from gymnasium.vector import VectorEnv, VectorWrapper
 
-from gala_mpi.envs.spaces import Space, part_names
+from gala_mpi.envs.spaces import Space, SpaceError, part_names
 from gala_mpi.envs.steps import declared_keys
 from gala_mpi.signals import Signals
 from gala_mpi.user_code import SimulatorError
@@ -224,6 +224,10 @@ def _signals(layers: list[Any]) -> Signals:
             signals = declared
         elif _is_neutral(layer) or _steps_as(layer, gymnasium.RewardWrapper):
             continue
+        elif signals.goals and not _steps_as(layer, gymnasium.ActionWrapper):
+            cause = f"{type(layer).__name__} may change the observations that [track] and [limits] name"
+            hint = "leave it out, or set self.signals = env.unwrapped.signals in it if they stay as they are"
+            raise SpaceError(f"{cause}; {hint}")
         elif _steps_as(layer, gymnasium.ObservationWrapper):
             signals = replace(signals, observations=())
         elif _steps_as(layer, gymnasium.ActionWrapper):

@@ -19,7 +19,7 @@ import torch
 from gymnasium.spaces import Box
 from torch import nn
 
-from gala_mpi.control.stages import Correction, HistoryStage, Ramp, RateLimit, Rounding, Stages
+from gala_mpi.control.stages import Correction, HistoryStage, Ramp, RateLimit, Rounding, Stage, Stages, Trim
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError
@@ -47,7 +47,7 @@ MOST_AXES = 7
 ONLY_DENSE = "C covers only the built-in dense and recurrent networks; export this one to ONNX (--out policy.onnx)"
 ELEMENTWISE = {nn.Tanh: "squashed({0})", nn.ReLU: "{0} < 0 ? 0 : {0}"}
 # templates/stages.c.in repeats these.
-STAGES_IN_C = (HistoryStage, Correction, RateLimit, Rounding, Ramp)
+STAGES_IN_C = (HistoryStage, Correction, RateLimit, Trim, Rounding, Ramp)
 # What would end or nest a comment of C, also under Fortran's preprocessor, or begin a trigraph.
 SPECIAL_PAIR = re.compile(r"(?<=\*)(?=/)|(?<=/)(?=\*)|(?<=\?)(?=\?)")
 # Of the self-test, in units of the network's outputs.
@@ -224,18 +224,22 @@ def _network_macros(config: TrainConfig, policy: Policy, layers: _Layers, action
 
 def _stage_macros(policy: Policy, stages: Stages) -> dict[str, int]:
     history = stages.history
-    limit_start = history.state_size if history else 0
-    ramp_start = limit_start + (stages.limit.state_size if stages.limit else 0)
+
+    def first_column(stage: Stage | None) -> int:
+        return policy.state_size + (stage.columns.start if stage else 0)
+
     macros = {
         "EXTENDED": math.prod(stages.extended.shape),
         "CORRECTS": stages.correction is not None,
         "WINDOW_SIZE": history.layout.size if history else 0,
         "DOUBLE_WINDOW": history is not None and history.dtype == np.float64,
         "RATE_LIMITED": stages.limit is not None,
-        "LIMIT_STATE": policy.state_size + limit_start,
+        "LIMIT_STATE": first_column(stages.limit),
+        "TRIMS": len(stages.trim.rates) if stages.trim else 0,
+        "TRIM_STATE": first_column(stages.trim),
         "ROUNDS": stages.rounding.has_whole_actions,
         "RAMPS": stages.ramp is not None,
-        "RAMP_STATE": policy.state_size + ramp_start,
+        "RAMP_STATE": first_column(stages.ramp),
     }
     if history:
         macros["WINDOW_FIRST_ACTION"] = history.layout.action_columns.start
@@ -257,6 +261,10 @@ def _stage_arrays(stages: Stages) -> dict[str, Array]:
         arrays |= {"limit_most": limit.most, "limit_rounding": np.array([limit.rounding])}
         if not stages.correction:
             arrays["is_limited"] = limit.is_limited.astype(int)
+    if trim := stages.trim:
+        arrays |= {"trim_shifts": trim.shifts, "error_weights": trim.error_weights, "error_constants": trim.constants}
+        arrays |= {"trim_rates": trim.rates, "trim_largest": trim.largest}
+        arrays |= {"allowed_observations": trim.allowed, "free_actions": trim.free}
     if stages.rounding.has_whole_actions:
         arrays["is_whole"] = stages.rounding.is_whole.astype(int)
     if stages.ramp:

@@ -23,6 +23,7 @@ import torch
 from gala_mpi.envs.simulators import Episode, Simulators
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.errors import ConfigError
+from gala_mpi.learning.back_off import BackOff
 from gala_mpi.learning.optimisers import Optimiser
 from gala_mpi.learning.policies.networks import Model, Policy, make_policy
 from gala_mpi.learning.rollout.engines import Scalar
@@ -232,6 +233,8 @@ class Algorithm(ABC):
         self.context = context
         self.settings = context.config.learner
         self.model = context.model
+        self.back_off = BackOff(context.simulators.chain.signals.goals)
+        """The margins inside the task's limits, which `OnPolicy` and `OffPolicy` adapt and charge to the rewards."""
 
     @abstractmethod
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:

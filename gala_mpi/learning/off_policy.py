@@ -76,7 +76,7 @@ class OffPolicy(Algorithm):
         self._collection = Collection(context, self, in_lockstep=self._pace.is_fixed)
         row_type = self._collection.row_type
         self._no_rows = np.zeros(0, row_type)
-        self.replay = ReplayBuffer(row_type, self.room_for_transitions(config, row_type))
+        self.replay = ReplayBuffer(row_type, self.room_for_transitions(config, row_type), self.back_off)
         self.scales = Scales(self.simulators.normaliser, context.statistics, self.simulators.actions)
         self._credit = Credit(StoredTransitions([], self._no_rows, 0, 0), self.replay)
 
@@ -140,6 +140,7 @@ class OffPolicy(Algorithm):
     def advance(self, progress: float, *, measure: bool) -> Update:
         # This cannot happen sooner, because a checkpoint replaces the statistics.
         self._credit.count_in(self.scales)
+        self.back_off.adapt(progress)
         steps_before = self.gradient_steps
         with self._loop.collecting():
             if self.behind:
@@ -221,6 +222,8 @@ class OffPolicy(Algorithm):
             ages = self.replay.add(rows)
             self.scales.count(rows, ages)
             self._pace.count_received(len(rows))
+            if self.back_off:
+                self.back_off.note(rows["next_observation"])
         self.context.stopwatch.lap("exchange")
 
     def _joined(self, *parts: Array) -> Array:
@@ -263,10 +266,11 @@ class OffPolicy(Algorithm):
     def state(self) -> dict[str, Array]:
         backlog = int(self._pace.backlog(self.gradient_steps))
         keeps_up = self._pace.has_enough_data and not self.behind
-        return self._credit.state(backlog, keeps_up=keeps_up)
+        return self._credit.state(backlog, keeps_up=keeps_up) | self.back_off.state()
 
     def restore(self, saved: Saved) -> bool:
         self.reset_targets()
+        self.back_off.restore(saved.of_parameters)
         self._credit.restore(saved.of_parameters)
         self._pace.begin(self._credit.stored_steps, self._credit.unlearned_steps)
         return False

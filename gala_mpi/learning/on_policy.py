@@ -17,6 +17,7 @@ import torch
 from gala_mpi import _learning
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Algorithm, Context, Saved, Update
+from gala_mpi.learning.back_off import tightened
 from gala_mpi.learning.optimisers import OPTIMISERS, Descent
 from gala_mpi.learning.pixels.tuning import keep_freed_memory, speed_of_bfloat16
 from gala_mpi.learning.policies.networks import make_policy, parameter_generator
@@ -78,7 +79,7 @@ class OnPolicy(Algorithm):
 
     def start(self, seed: int, generator: torch.Generator, dtype: torch.dtype) -> None:
         policy = self.model.actor
-        simulators = self.context.simulators
+        simulators = tightened(self.context.simulators, self.back_off)
         if self.rereads and self.flat.data.is_cpu and any(part.sides for part in simulators.observations.parts):
             keep_freed_memory()
         # The tape differentiates the loss in Python too.
@@ -103,6 +104,7 @@ class OnPolicy(Algorithm):
     def advance(self, progress: float, *, measure: bool) -> Update:
         loop = self.context.loop
         self._within_update = True
+        self.back_off.adapt(progress)
         with loop.collecting():
             rollout = self.collect(progress, measure=measure)
         losses = self.learn(rollout, loop.progress(), measure=measure)
@@ -140,10 +142,12 @@ class OnPolicy(Algorithm):
         self.collector.forget()
 
     def state(self) -> dict[str, Array]:
-        return self.collector.state() | (self.collector.under_way() if self._within_update else {})
+        under_way = self.collector.under_way() if self._within_update else {}
+        return self.collector.state() | under_way | self.back_off.state()
 
     def restore(self, saved: Saved) -> bool:
         self.updates = saved.update
+        self.back_off.restore(saved.of_rank)
         state = dict(saved.of_rank)
         if not saved.same_environment:
             # Only the stream of actions continues.

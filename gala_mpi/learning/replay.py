@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.learning.back_off import BackOff
 from gala_mpi.learning.policies.normalisation import Normaliser, fits
 from gala_mpi.learning.policies.outliers import RewardOutliers
 from gala_mpi.learning.policies.running_statistics import RunningStatistics
@@ -92,9 +93,13 @@ def ends_episode(rows: Array) -> Array:
 
 
 class ReplayBuffer:
-    """Holds `size` rows: first those that are pinned, then a ring of the newest. Memory is taken as it fills."""
+    """Holds `size` rows: first those that are pinned, then a ring of the newest. Memory is taken as it fills.
 
-    def __init__(self, row_type: np.dtype[np.void], size: int) -> None:
+    `newest` and `returns` lower the rewards by the costs that a `back_off` has at that time.
+    """
+
+    def __init__(self, row_type: np.dtype[np.void], size: int, back_off: BackOff | None = None) -> None:
+        self._back_off = back_off
         self._rows = np.zeros(size, row_type)
         # The place of each row's successor, or its own. A successor is newer, so it is overwritten later.
         self._successors = np.zeros(size, np.int64)
@@ -173,7 +178,10 @@ class ReplayBuffer:
         ring_places = self._places(np.arange(self._added - of_ring, self._added))
         places = np.concatenate([np.arange(self.pinned - of_pinned, self.pinned), ring_places])
         order = np.argsort(places)
-        return self._rows[places], order[np.searchsorted(places, self._successors[places], sorter=order)]
+        rows = self._rows[places]
+        if self._back_off:
+            rows["reward"] -= self._back_off.costs(rows["next_observation"])
+        return rows, order[np.searchsorted(places, self._successors[places], sorter=order)]
 
     def draw(self, generator: np.random.Generator, shape: tuple[int, ...]) -> Array:
         """Draw places at random. The newest fifth of the ring gets half of its draws, and pinned rows at most half."""
@@ -220,11 +228,14 @@ class ReplayBuffer:
 
     def _rewards(self, places: Array, outliers: RewardOutliers | None) -> Array:
         rewards: Array = self._rows["reward"][places]
-        if outliers is None or not outliers.found:
-            return rewards
-        # Indexing whole rows would copy their observations.
-        ends = self._rows["terminated"][places] | self._rows["truncated"][places]
-        return outliers.clipped(rewards, ends, self._ages[places])
+        if outliers is not None and outliers.found:
+            # Indexing whole rows would copy their observations.
+            ends = self._rows["terminated"][places] | self._rows["truncated"][places]
+            rewards = outliers.clipped(rewards, ends, self._ages[places])
+        if self._back_off:
+            costs = self._back_off.costs(self._rows["next_observation"][places.ravel()])
+            rewards = rewards - costs.reshape(places.shape)
+        return rewards
 
 
 # The columns of the statistics.

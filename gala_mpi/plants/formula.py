@@ -8,7 +8,8 @@
     signed      = ("+" | "-") signed | atom [("^" | "**") signed]
     atom        = number | "(" formula ")" | function "(" formula {"," formula} ")" | name ["(" sign number ")"]
 
-Every value is a float. A comparison gives 1 or 0, and any value but 0 counts as true.
+Every value is a float. A comparison gives 1 or 0, and any value but 0 counts as true. A name that has a definition in
+[formulas] stands for that formula, in parentheses.
 """
 
 from __future__ import annotations
@@ -103,11 +104,25 @@ class Formula:
     @property
     def references(self) -> list[Reference]:
         """The signals that it uses, each once, from left to right."""
-        return list(dict.fromkeys(_references(self.tree)))
+        return list(dict.fromkeys(node for node in _nodes(self.tree) if isinstance(node, Reference)))
 
     def renamed(self, names: Mapping[str, str]) -> Formula:
         """Return the formula with other signals in place of these. Its text stays."""
-        return Formula(self.text, _renamed(self.tree, names))
+        return self.substituted(lambda one: Reference(names.get(one.name, one.name), one.shift_s))
+
+    def substituted(self, substitute: Callable[[Reference], Node]) -> Formula:
+        """Return the formula with what `substitute` gives in place of each reference. Its text stays."""
+        return Formula(self.text, _substituted(self.tree, substitute))
+
+    def contains(self, part: Formula) -> bool:
+        """Return whether another formula occurs within this one."""
+        return part.tree in _nodes(self.tree)
+
+    @property
+    def name(self) -> Reference | None:
+        """The name that its whole text is, if any. That may be a defined one, which `tree` no longer has."""
+        written = _Parser(self.text, {}).whole()
+        return written if isinstance(written, Reference) else None
 
     def evaluator(self, positions: Mapping[Reference, int]) -> Evaluator:
         """Return a function of a list of values, in which each reference has its position.
@@ -118,10 +133,58 @@ class Formula:
         return _evaluator(self.tree, positions)
 
 
-def parse_formula(text: str) -> Formula:
-    """Parse a formula. Raises ValueError, which says what was expected, and where."""
-    text = text.translate(TYPESET)
-    return Formula(" ".join(text.split()), _Parser(text).whole())
+def parse_formula(text: str, definitions: Mapping[str, str] | None = None) -> Formula:
+    """Parse a formula, in which a name of `definitions` stands for its text. Raises ValueError, which says where."""
+    return Formula(" ".join(text.translate(TYPESET).split()), _Parser(text, definitions or {}).whole())
+
+
+def summands(formula: Formula, definitions: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Split a formula at its outermost + and -, and return each part's text without and with its sign.
+
+    A formula that is only a defined name is split as its definition is.
+    """
+    name = formula.name
+    if name and name.name in definitions and not name.shift_s:
+        parts = summands(parse_formula(definitions[name.name]), definitions)
+        return parts if len(parts) > 1 else [(formula.text, formula.text)]
+    starts = [0]
+    depth = 0
+    follows_value = False
+    for token in TOKEN.finditer(formula.text):
+        if depth == 0 and token[0] in (*COMPARISONS, "and", "or", "not"):
+            return [(formula.text, formula.text)]
+        if depth == 0 and token[0] in ("+", "-") and follows_value:
+            starts.append(token.start())
+        depth += (token[0] == "(") - (token[0] == ")")
+        follows_value = token.lastgroup != "symbol" or token[0] == ")"
+    texts = [formula.text[start:end].strip() for start, end in zip(starts, [*starts[1:], None], strict=True)]
+    return [(text.lstrip("+- "), text) for text in texts]
+
+
+def slope(formula: Formula, of: Formula, definitions: Mapping[str, str]) -> float:
+    """Return how much a formula rises if the signal `of` is 1 higher at all times, as far as it is linear in that."""
+    if formula.tree == of.tree:
+        return 1.0
+    name = of.name
+
+    def slope_of(node: Node) -> float:
+        if isinstance(node, Reference):
+            if name and node.name == name.name:
+                return 1.0
+            return slope_of(parse_formula(definitions[node.name]).tree) if node.name in definitions else 0.0
+        if not isinstance(node, Operation):
+            return 0.0
+        left = node.arguments[0]
+        right = node.arguments[-1]
+        if node.name == "negative":
+            return -slope_of(left)
+        if node.name in ("+", "-"):
+            return OPERATORS[node.name](slope_of(left), slope_of(right))
+        if node.name in ("*", "/") and isinstance(right, float) and right:
+            return OPERATORS[node.name](slope_of(left), right)
+        return left * slope_of(right) if node.name == "*" and isinstance(left, float) else 0.0
+
+    return slope_of(parse_formula(formula.text).tree)
 
 
 def as_written(name: str) -> str:
@@ -130,19 +193,18 @@ def as_written(name: str) -> str:
     return name if token and token.lastgroup == "name" else f"`{name}`"
 
 
-def _references(node: Node) -> Iterator[Reference]:
-    if isinstance(node, Reference):
-        yield node
-    elif isinstance(node, Operation):
-        for argument in node.arguments:
-            yield from _references(argument)
-
-
-def _renamed(node: Node, names: Mapping[str, str]) -> Node:
-    if isinstance(node, Reference):
-        return Reference(names.get(node.name, node.name), node.shift_s)
+def _nodes(node: Node) -> Iterator[Node]:
+    yield node
     if isinstance(node, Operation):
-        return Operation(node.name, tuple(_renamed(argument, names) for argument in node.arguments))
+        for argument in node.arguments:
+            yield from _nodes(argument)
+
+
+def _substituted(node: Node, substitute: Callable[[Reference], Node]) -> Node:
+    if isinstance(node, Reference):
+        return substitute(node)
+    if isinstance(node, Operation):
+        return Operation(node.name, tuple(_substituted(argument, substitute) for argument in node.arguments))
     return node
 
 
@@ -170,17 +232,22 @@ def _evaluator(node: Node, positions: Mapping[Reference, int]) -> Evaluator:
 
 
 class _Parser:
-    """Recursive descent, with a method for each rule of the grammar."""
+    """Recursive descent, with a method for each rule of the grammar. Definitions count towards the limits on size."""
 
-    def __init__(self, text: str) -> None:
-        self._text = text
-        self._tokens = list(TOKEN.finditer(text))
+    def __init__(self, text: str, definitions: Mapping[str, str]) -> None:
+        self._text = text.translate(TYPESET)
+        self._definitions = definitions
+        self._tokens = list(TOKEN.finditer(self._text))
         self._position = 0
         self._depth = 0
+        self._size = len(self._tokens)
+        # The defined names within which this text stands, the outermost first.
+        self._within: tuple[str, ...] = ()
 
     def whole(self) -> Node:
-        if len(self._tokens) > MOST_TOKENS:
-            raise ValueError(f"it has more than {MOST_TOKENS} numbers, names and operators")
+        if self._size > MOST_TOKENS:
+            counted = ", with the [formulas] that it uses" if self._within else ""
+            raise ValueError(f"it has more than {MOST_TOKENS} numbers, names and operators{counted}")
         tree = self._formula()
         if self._position < len(self._tokens):
             raise self._expected("an operator such as * or +")
@@ -227,8 +294,24 @@ class _Parser:
         if not (name := self._take("name")):
             raise self._expected("a number, a name or (")
         if not self._take_symbol("("):
-            return Reference(name.strip("`"))
-        return self._call(name) if name in FUNCTIONS else self._shifted(name)
+            return self._resolved(Reference(name.strip("`")))
+        return self._call(name) if name in FUNCTIONS else self._resolved(self._shifted(name))
+
+    def _resolved(self, reference: Reference) -> Node:
+        """Return the reference, or the tree of its definition with each signal shifted as the reference is."""
+        name = reference.name
+        if name not in self._definitions:
+            return reference
+        if name in self._within:
+            circle = " -> ".join((*self._within[self._within.index(name) :], name))
+            raise ValueError(f"{excerpt(name)} is defined by itself ({excerpt(circle)}); give the formula another name")
+        inner = _Parser(self._definitions[name], self._definitions)
+        inner._within = (*self._within, name)
+        inner._depth = self._depth
+        inner._size += self._size
+        tree = inner._nested(inner.whole)
+        self._size = inner._size
+        return _substituted(tree, lambda one: Reference(one.name, one.shift_s + reference.shift_s))
 
     def _call(self, name: str) -> Node:
         arguments = [self._nested(self._formula)]
@@ -244,7 +327,7 @@ class _Parser:
             raise ValueError(f"{name} takes {count or '2 or more'} argument(s), not {len(arguments)}")
         return Operation(name, tuple(arguments))
 
-    def _shifted(self, name: str) -> Node:
+    def _shifted(self, name: str) -> Reference:
         sign = self._take_symbol("+", "-")
         seconds = self._take("number")
         if sign and seconds and self._take_symbol(")"):

@@ -24,7 +24,14 @@ from gala_mpi.envs.kinds.kind import (
 )
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.plants.plant_env import FAILED, PlantEnv
-from gala_mpi.plants.stored import changed_parts, settle_substeps, store_task, stored_conditions, stored_substeps
+from gala_mpi.plants.stored import (
+    changed_parts,
+    settle_goals,
+    settle_substeps,
+    store_task,
+    stored_conditions,
+    stored_substeps,
+)
 from gala_mpi.plants.task import Task, known_reward, load_task
 from gala_mpi.plants.task_file import about_task
 from gala_mpi.settings import EnvironmentConfig
@@ -161,7 +168,7 @@ class TaskFileKind(Kind):
         return texts
 
     def make(self, options: dict[str, Any]) -> PlantEnv:
-        """Open the plant, with the run's solver step or else with one that a trial finds."""
+        """Open the plant, with the run's solver step and prices, or else with those that trials find."""
         if options.get("render_mode"):
             raise ConfigError.because("video", "a task file's plant has no pictures; draw its signals with --plot")
         instance = current_instance()
@@ -172,6 +179,8 @@ class TaskFileKind(Kind):
             raise ConfigError.because("env", f"{changed} changed during the run; undo that, and resume it")
         with about_task(task.file.path):
             substeps = settle_substeps(task, instance)
+            # All conditions have the prices of the first.
+            task = task.with_goals(settle_goals(self._task, instance))
         return PlantEnv(self._with_duration(task), instance, substeps, record=_record_folder(options))
 
     def verify(self, instance: Instance) -> list[str]:

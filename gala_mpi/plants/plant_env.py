@@ -76,7 +76,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self.action_space = gymnasium.spaces.Box(low, high, dtype=np.float64)
         self.observation_space = gymnasium.spaces.Box(-np.inf, np.inf, (len(file.observe),), np.float64)
         self._observe = [formula.evaluator(task.positions) for formula in file.observe]
-        self._reward = file.reward.evaluator(task.positions)
+        self._reward = task.reward.evaluator(task.positions)
         self._fail_when = file.fail_when.evaluator(task.positions) if file.fail_when else None
         self._end_when = file.end_when.evaluator(task.positions) if file.end_when else None
         self._drivers = [task.column_reader(name) for name in task.driven]

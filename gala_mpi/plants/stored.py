@@ -3,9 +3,9 @@
 Rank 0 writes a copy of the task file at each start, and hashes by which a change is noticed. Nothing in either is ever
 run, or taken as a path.
 
-The solver step of each task has a file that is named by a hash of the task. A simulator that finds none makes the trial
-and offers its result. Only the first offer creates the file, and every simulator then takes what the file says. Nobody
-waits for another, and nobody changes such a file.
+The solver step of each task has a file that is named by a hash of the task, and so have its priced goals. A simulator
+that finds none makes the trial and offers its result. Only the first offer creates the file, and every simulator then
+takes what the file says. Nobody waits for another, and nobody changes such a file.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import logging
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -25,20 +25,24 @@ from gala_mpi.envs.instance import Instance
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.files import first_line, read_file, write_file, write_new_file
 from gala_mpi.formats import JsonFile
+from gala_mpi.plants.goal_trial import measure_spreads
 from gala_mpi.plants.plant import StepLimits
 from gala_mpi.plants.step_trial import NoStepError, find_substeps
 from gala_mpi.plants.task import Task
 from gala_mpi.plants.task_file import MOST_STEPS
 from gala_mpi.settings.env_kwargs import NOMINAL
+from gala_mpi.signals import Goals
 
 # Not task.toml: the user's own file may lie in the same folder.
 COPY_FILE = "trained-task.toml"
 STEPS_FOLDER = "solver-steps"
+GOALS_FOLDER = "goals"
 LARGEST_CONFIG_BYTES = 2**20
 # Runs that began with an earlier format of config.toml were trained without a trial.
 CONFIG_FORMAT_WITH_TRIAL = 5
 # In a simulator's folder while it makes the trial for such a run. Only that simulator and its successors use it.
 BEGUN_FILE = "trial-begun"
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 # By the task's file name in the folder.
@@ -128,11 +132,51 @@ def settle_substeps(task: Task, instance: Instance) -> int:
         substeps = _find_or_keep(task, limits, instance)
     else:
         substeps = _find_once(task, limits, instance)
-    file = _step_file(task)
-    (instance.root / STEPS_FOLDER).mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(FileExistsError):
-        write_new_file(instance.root / file.name, file.encode(_StepRecord(substeps)))
+    _offer(instance.root, _step_file(task), _StepRecord(substeps))
     return limits.fixed or stored_substeps(instance.root, task) or substeps
+
+
+def settle_goals(task: Task, instance: Instance) -> Goals:
+    """Return the task's goals with the run's prices, or else with those that a trial finds.
+
+    Raises:
+        ValueError: If the plant does not converge, or cannot be opened.
+        ConfigError: If the run's file is damaged.
+        OSError: If the file cannot be written.
+    """
+    if not task.goals:
+        return task.goals
+    file = JsonFile(f"{GOALS_FOLDER}/{task.goals_digest[:16]}.json", Goals, 1, largest_bytes=2**26)
+
+    def read(run: Path) -> Goals | None:
+        goals = _read_offer(run, file, "prices the goals")
+        counts = len(task.tracked), len(task.limits)
+        if goals is None or (goals.fit(len(task.file.observe)) and (len(goals.tracked), len(goals.limits)) == counts):
+            return goals
+        raise ConfigError.because("env", f"{run / file.name} does not fit the task; remove it")
+
+    for run in filter(None, (instance.trained_run, instance.root)):
+        if stored := read(run):
+            return stored
+    goals = task.priced_goals(measure_spreads(task, settle_substeps(task, instance), instance))
+    _offer(instance.root, file, goals)
+    return read(instance.root) or goals
+
+
+def _offer(run: Path, file: JsonFile[T], content: T) -> None:
+    """Create the file with a trial's result, unless another simulator has."""
+    path = run / file.name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        write_new_file(path, file.encode(content))
+
+
+def _read_offer(run: Path, file: JsonFile[T], purpose: str) -> T | None:
+    try:
+        return file.read(run)
+    except (OSError, ValueError) as error:
+        remedy = f"without that file, a trial {purpose} again"
+        raise ConfigError.because("env", f"{run / file.name} cannot be read ({first_line(error)}); {remedy}") from error
 
 
 def _find_once(task: Task, limits: StepLimits, instance: Instance) -> int:
@@ -177,10 +221,5 @@ def _began_without_trial(run: Path) -> bool:
 
 def stored_substeps(run: Path, task: Task) -> int | None:
     """Read the run's number of solver steps in a period, if it has one for this task. Raises ConfigError."""
-    file = _step_file(task)
-    try:
-        stored = file.read(run)
-    except (OSError, ValueError) as error:
-        remedy = "without that file, a trial finds the solver step again"
-        raise ConfigError.because("env", f"{run / file.name} cannot be read ({first_line(error)}); {remedy}") from error
+    stored = _read_offer(run, _step_file(task), "finds the solver step")
     return stored.steps_per_period if stored else None

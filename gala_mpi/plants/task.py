@@ -14,21 +14,22 @@ import json
 import math
 import re
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from gala_mpi.envs.instance import Instance
 from gala_mpi.envs.kinds.kind import Action, Applied, KnownReward, Sensor, Term, leaves
-from gala_mpi.plants.formula import COMPARISONS, Node, Operation, Reference
+from gala_mpi.plants.formula import COMPARISONS, Formula, Node, Operation, Reference
+from gala_mpi.plants.goals import LimitedSignal, Spreads, TrackedSignal, derive_goals, goal_terms, travel_terms
 from gala_mpi.plants.plant import TIME, Plant, Timing, Value, Variable
 from gala_mpi.plants.sections import as_number, as_seconds, is_whole, nearest, wrong
 from gala_mpi.plants.series import Series, without
 from gala_mpi.plants.task_file import MOST_STEPS, TaskFile, about_task, read_task_file
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.env_kwargs import Condition
-from gala_mpi.signals import Signal, Signals
+from gala_mpi.signals import Goals, Signal, Signals
 from gala_mpi.text_files import excerpt
 
 MOST_PAST_PERIODS = 10_000
@@ -81,7 +82,12 @@ class Task:
         """The inputs that columns of the series drive."""
         self.parameters = {name: self._typed(name, value) for name, value in file.parameters.items()}
         self._check_settings()
-        references = list(dict.fromkeys(self._checked_references()))
+        self._own_terms = file.summands or tuple(travel_terms(file))
+        self.own_reward = file.reward or _added(self._own_terms)
+        """The reward without the costs of [track] and [limits]."""
+        references = list(dict.fromkeys([*self._checked_references(), *self.own_reward.references]))
+        self.goals = self.priced_goals(Spreads())
+        """Their prices are provisional, except in a task from `with_goals`, such as a simulator's."""
         self.from_series = [one for one in references if one.name in self._columns]
         others = [one for one in references if one.name not in self._columns]
         own = [*file.actions, *file.set_points, TIME]
@@ -114,6 +120,52 @@ class Task:
         task.file = dataclasses.replace(self.file, timing=timing)
         task._check_series_length()
         return task
+
+    def priced_goals(self, spreads: Spreads) -> Goals:
+        """Return the goals with the prices that follow from these spreads. Raises ValueError."""
+        return derive_goals(self.file, spreads, self._varies)
+
+    def with_goals(self, goals: Goals) -> Task:
+        """Return the task with these priced goals."""
+        task = copy.copy(self)
+        task.goals = goals
+        return task
+
+    @property
+    def tracked(self) -> tuple[TrackedSignal, ...]:
+        """The signals of [track]."""
+        file = self.file
+        return tuple(TrackedSignal(name, self.unit(name), file.signal(name), one) for name, one in file.track.items())
+
+    @property
+    def limits(self) -> tuple[LimitedSignal, ...]:
+        """The signals of [limits]."""
+        file = self.file
+        return tuple(LimitedSignal(name, self.unit(name), file.signal(name), *one) for name, one in file.limits.items())
+
+    @property
+    def reward_terms(self) -> tuple[tuple[str, Formula], ...]:
+        """The label and the formula of each summand of the reward, with its sign."""
+        return *self._own_terms, *goal_terms(self.file, self.goals)
+
+    @property
+    def reward(self) -> Formula:
+        """The whole reward of a step in which the plant does not fail."""
+        return _added([("", self.own_reward), *goal_terms(self.file, self.goals)])
+
+    def constant(self, name: str) -> float | None:
+        """Return the value of a signal that is the same in all steps and episodes, and None for any other."""
+        file = self.file
+        if name in file.set_points:
+            low, high = file.set_points[name]
+            return low if low == high else None
+        variable = self.variables.get(name)
+        if variable is None or variable.role == "output" or name in (*file.actions, *file.random, *self.driven):
+            return None
+        return float(self.parameters.get(name, variable.start))
+
+    def _varies(self, formula: Formula) -> bool:
+        return any(self.constant(one.name) is None for one in formula.references)
 
     def open(self, timing: Timing, instance: Instance) -> Plant:
         """Open a simulator whose inputs are the actions and then the `driven` ones. Raises ValueError and OSError."""
@@ -171,20 +223,30 @@ class Task:
         return self.file.model.holds_out or self.series_starts(evaluation=True) != self.series_starts(evaluation=False)
 
     def unit(self, name: str) -> str:
-        """Return a signal's unit, or the empty text."""
+        """Return a signal's unit, or the empty text. A set point of [track] without one has its signal's."""
+        unit = self._own_unit(name)
+        for signal, set_point in self.file.track.items():
+            if set_point.name == Reference(name):
+                unit = unit or self._own_unit(signal)
+        return unit
+
+    def _own_unit(self, name: str) -> str:
+        if name in self.file.named:
+            tree = self.file.named[name].tree
+            return self._own_unit(tree.name) if isinstance(tree, Reference) else ""
         if name == TIME:
             return "s"
         return self._columns.get(name) or (self.variables[name].unit if name in self.variables else "")
 
     @property
     def signals(self) -> Signals:
-        """The names and units of observations and actions, and the period. A formula is its own name, without unit."""
+        """The names, units, period and goals. A formula without a name is called by its text, and has no unit."""
         observations = tuple(
-            Signal(str(one.tree), self.unit(one.tree.name)) if isinstance(one.tree, Reference) else Signal(one.text)
+            Signal(str(name), self.unit(name.name)) if (name := one.name) else Signal(one.text)
             for one in self.file.observe
         )
         actions = tuple(self._action_signal(name) for name in self.file.actions)
-        return Signals(observations, actions, self.file.timing.period_s)
+        return Signals(observations, actions, self.file.timing.period_s, goals=self.goals)
 
     @property
     def highest_failure_reward(self) -> float:
@@ -222,11 +284,28 @@ class Task:
             sorted(file.set_points.items()),
             self.series_starts(evaluation=False),
             *sorted(file.max_rates.items()),
+            *self._goal_content(),
         ]
         digests = {"task": hashlib.sha256(json.dumps(content).encode()).hexdigest(), "plant": file.model.digest()}
         if file.series:
             digests["series"] = file.series.digest()
         return digests
+
+    @property
+    def goals_digest(self) -> str:
+        """A hash of what the goals and their prices refer to. All conditions of a task have the same."""
+        file = self.file
+        content = [[formula and formula.text.replace(" ", "") for formula in (*file.observe, file.reward)]]
+        return hashlib.sha256(json.dumps([*content, *self._goal_content()]).encode()).hexdigest()
+
+    def _goal_content(self) -> list[object]:
+        """List what [formulas], [track] and [limits] say, for a hash. Without them it is empty."""
+        file = self.file
+        return [
+            *(["formulas", name, one.text.replace(" ", "")] for name, one in sorted(file.named.items())),
+            *(["track", name, one.text.replace(" ", "")] for name, one in file.track.items()),
+            *(["limits", name, bounds] for name, bounds in file.limits.items()),
+        ]
 
     def _action_signal(self, name: str) -> Signal:
         whole = self.variables[name].type == "integer"
@@ -288,6 +367,9 @@ class Task:
                     f"[set_points] {name} is already a signal; choose another name, or set a variable of the plant in "
                     "[parameters] or [random]"
                 )
+        for name in file.named:
+            if name in self.variables or name in file.set_points or name == TIME:
+                raise ValueError(f"[formulas] {excerpt(name)} is already a signal; choose another name")
         set_as: dict[str, str] = {}
         for name in self._set_names:
             if (first := set_as.setdefault(self.variables[name].alias_of or name, name)) != name:
@@ -309,7 +391,8 @@ class Task:
                 name = reference.name
                 if name not in known:
                     offered = [one for one in known if one not in self.variables or not self.variables[one].is_copy]
-                    raise ValueError(f"{key}: there is no signal {excerpt(name)}; {nearest(name, offered)}")
+                    hint = nearest(name, [*file.named, *offered])
+                    raise ValueError(f"{key}: there is no signal {excerpt(name)}; {hint}")
                 if name in self._columns and self._role(name) not in (None, "input"):
                     raise ValueError(f"{key}: {name} is both a column and a variable of the plant; rename the column")
                 yield reference
@@ -326,6 +409,14 @@ class Task:
                 f"{Reference(reference.name, -period_s)}"
             )
         return round(periods)
+
+
+def _added(terms: Sequence[tuple[str, Formula]]) -> Formula:
+    """Return the sum of labelled terms."""
+    first, *others = (formula for _, formula in terms)
+    for term in others:
+        first = Formula(f"{first.text} - {term.text}", Operation("+", (first.tree, term.tree)))
+    return first
 
 
 def _check_column(series: Series, name: str, variable: Variable) -> None:
@@ -367,13 +458,13 @@ JUMPING = (*COMPARISONS, "and", "or", "not")
 
 
 def known_reward(task: Task, config: EnvironmentConfig) -> KnownReward:
-    """Return the summands of the task's reward that a window of `config`'s history and an action determine.
+    """Return the summands of the task's `own_reward` that a window of `config`'s history and an action determine.
 
     They serve a learner that imagines steps. Observations and the reward are computed from the same values, those at a
     period's end. So a signal in the reward is the next observation's.
     """
     translation = _Translation(task, config)
-    term, is_whole = translation.of(task.file.reward.tree)
+    term, is_whole = translation.of(task.own_reward.tree)
     obstacle = "" if is_whole else translation.explain()
     # Stored rewards can confirm only a whole formula.
     if not is_whole and (config.wrapper or term is None or not leaves(term)):
@@ -429,15 +520,7 @@ class _Translation:
         return None
 
     def _constant(self, reference: Reference) -> Term | None:
-        name = reference.name
-        file = self._task.file
-        if name in file.set_points:
-            low, high = file.set_points[name]
-            return low if low == high else None
-        variable = self._task.variables.get(name)
-        if variable is None or variable.role == "output" or name in (*file.actions, *file.random, *self._task.driven):
-            return None
-        return float(self._task.parameters.get(name, variable.start))
+        return self._task.constant(reference.name)
 
     def _action(self, reference: Reference) -> Term | None:
         """Return the term of an action as the plant takes it, with any base controller's part.

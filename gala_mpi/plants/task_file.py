@@ -18,9 +18,10 @@ import msgspec
 
 from gala_mpi.errors import ConfigError
 from gala_mpi.formats import check_format
-from gala_mpi.plants.formula import Formula, parse_formula
+from gala_mpi.plants.formula import Formula, Node, Operation, Reference, as_written, parse_formula, summands
 from gala_mpi.plants.plant import PLANTS, TIME, PlantModel, Timing, Value, plant_kind
 from gala_mpi.plants.sections import (
+    NUMBER,
     ROUNDING,
     Number,
     PositiveSeconds,
@@ -139,12 +140,13 @@ def _change_section(section: dict[str, Any], path: list[str], value: Any) -> Non
     section[path[-1]] = value
 
 
-TASK_FORMAT = 1
+# Format 2 adds [formulas], [track] and [limits].
+TASK_FORMAT = 2
 LARGEST_BYTES = 2**20
 MOST_STEPS = {"duration": 10**9, "warm_up": 10**9, "solver_step": 10**6}
 TIMES = ("period", "duration", "warm_up", "solver_step")
 SINGLE_KEYS = ("format", *TIMES, "observe", "reward", "failure_reward", "fail_when", "end_when")
-NAMED_SECTIONS = ("actions", "parameters", "random", "set_points", "max_rates")
+NAMED_SECTIONS = ("actions", "parameters", "random", "set_points", "max_rates", "formulas", "track", "limits")
 
 
 def _as_formula(label: str, value: object) -> str:
@@ -175,13 +177,30 @@ def _as_rate(label: str, value: object) -> float:
     return rate
 
 
+def _as_target(label: str, value: object) -> str | float:
+    if isinstance(value, str) and not re.fullmatch(NUMBER, value.strip()):
+        return value
+    if isinstance(value, list):
+        raise ValueError(f"{label} is a list; a band belongs in [limits], and a range to draw from in [set_points]")
+    return as_number(label, value)
+
+
+def _as_limits(label: str, value: object) -> Range:
+    if not isinstance(value, list) or len(value) != 2:
+        raise wrong(label, value, "a range such as [20, 24], or [-inf, 24] for one bound")
+    low, high = (one if one in (-math.inf, math.inf) else as_number(f"each bound of {label}", one) for one in value)
+    if not low < high or (math.isinf(low) and math.isinf(high)):
+        raise wrong(label, value, "a range [low, high] with low below high, and a finite bound")
+    return low, high
+
+
 class TopSection(Section, frozen=True):
     """The keys of a task file, but for those of its plant, its series and its conditions."""
 
     period: Annotated[PositiveSeconds, "60"]
     duration: Annotated[PositiveSeconds, "3600"]
     observe: Annotated[list[str], one_or_several(_as_formula), '["level", "flow"]']
-    reward: Annotated[str, _as_formula, '"-abs(level - 1)"']
+    reward: Annotated[str, _as_formula, '"-abs(level - 1)"'] | None = None
     format: int = TASK_FORMAT
     warm_up: Annotated[Seconds, msgspec.Meta(ge=0)] = 0.0
     solver_step: PositiveSeconds | None = None
@@ -193,18 +212,25 @@ class TopSection(Section, frozen=True):
     random: Annotated[dict[str, Range], by_name(as_range)] = msgspec.field(default_factory=dict)
     set_points: Annotated[dict[str, Range], by_name(_as_set_point)] = msgspec.field(default_factory=dict)
     max_rates: Annotated[dict[str, float], by_name(_as_rate)] = msgspec.field(default_factory=dict)
+    formulas: Annotated[dict[str, str], by_name(_as_formula)] = msgspec.field(default_factory=dict)
+    track: Annotated[dict[str, str | float], by_name(_as_target)] = msgspec.field(default_factory=dict)
+    limits: Annotated[dict[str, Range], by_name(_as_limits)] = msgspec.field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class TaskFile:
-    """What a task file says. The manual's reference explains the keys. A fixed set point is a range of no width."""
+    """What a task file says. The manual's reference explains the keys. A fixed set point is a range of no width.
+
+    `named` are the [formulas], whose names no tree has any longer. `summands` are those of `reward`, with labels.
+    """
 
     path: Path
     text: str
     model: PlantModel
     timing: Timing
     observe: tuple[Formula, ...]
-    reward: Formula
+    reward: Formula | None
+    summands: tuple[tuple[str, Formula], ...]
     failure_reward: float | None
     fail_when: Formula | None
     end_when: Formula | None
@@ -215,12 +241,31 @@ class TaskFile:
     series: Series | None
     conditions: list[Condition]
     max_rates: dict[str, float]
+    named: dict[str, Formula]
+    track: dict[str, Formula]
+    limits: dict[str, Range]
+
+    @property
+    def definitions(self) -> dict[str, str]:
+        """The text of each of the [formulas]."""
+        return {name: formula.text for name, formula in self.named.items()}
+
+    def signal(self, name: str) -> Formula:
+        """Return the formula of a name, which may be one of the [formulas]."""
+        return Formula(as_written(name), self.named[name].tree if name in self.named else Reference(name))
 
     @property
     def formulas(self) -> list[tuple[str, Formula]]:
         """Each formula, with its key."""
         others = [("reward", self.reward), ("fail_when", self.fail_when), ("end_when", self.end_when)]
-        return [("observe", formula) for formula in self.observe] + [(key, one) for key, one in others if one]
+        return [
+            *((f"[formulas] {name}", formula) for name, formula in self.named.items()),
+            *(("observe", formula) for formula in self.observe),
+            *((key, formula) for key, formula in others if formula),
+            *(("[track]", self.signal(name)) for name in self.track),
+            *((f"[track] {name}", formula) for name, formula in self.track.items()),
+            *(("[limits]", self.signal(name)) for name in self.limits),
+        ]
 
 
 @contextlib.contextmanager
@@ -247,15 +292,19 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
     top = read_section(TopSection, "", {key: values[key] for key in TopSection.key_names() if key in values})
     timing = _timing(top)
     _check_actions(top)
+    named = _named(top)
+    reward = _reward(top)
+    parts = summands(reward, top.formulas) if reward else []
     file = TaskFile(
         path=path,
         text=text,
         timing=timing,
         observe=_observed(top),
-        reward=_formula("reward", top.reward),
+        reward=reward,
+        summands=tuple((label, _formula(top, "reward", part)) for label, part in parts),
         failure_reward=top.failure_reward,
-        fail_when=None if top.fail_when is None else _formula("fail_when", top.fail_when),
-        end_when=None if top.end_when is None else _formula("end_when", top.end_when),
+        fail_when=None if top.fail_when is None else _formula(top, "fail_when", top.fail_when),
+        end_when=None if top.end_when is None else _formula(top, "end_when", top.end_when),
         actions=top.actions,
         parameters=top.parameters,
         random=top.random,
@@ -264,6 +313,9 @@ def read_task_file(path: Path, condition: Condition | None = None) -> TaskFile:
         series=None,
         conditions=conditions,
         max_rates=top.max_rates,
+        named=named,
+        track={name: _set_point(top, name) for name in top.track},
+        limits=top.limits,
     )
     file = _with_means(file)
     if "series" not in values:
@@ -279,7 +331,8 @@ def _with_means(file: TaskFile) -> TaskFile:
     means = file.model.means
     return replace(
         file,
-        reward=file.reward.renamed(means),
+        reward=file.reward and file.reward.renamed(means),
+        summands=tuple((label, formula.renamed(means)) for label, formula in file.summands),
         fail_when=file.fail_when and file.fail_when.renamed(means),
         end_when=file.end_when and file.end_when.renamed(means),
     )
@@ -340,11 +393,40 @@ def _check_actions(top: TopSection) -> None:
             raise ValueError(f"[max_rates] {excerpt(name)} is not in [actions]; {nearest(name, top.actions)}")
 
 
-def _formula(key: str, text: str) -> Formula:
+def _formula(top: TopSection, key: str, text: str, *, expand: bool = True) -> Formula:
+    def foreseen(reference: Reference) -> Node:
+        """Replace what lies ahead and is known now, so that a named set point has a forecast."""
+        if reference.shift_s > 0 and reference.name == TIME:
+            return Operation("+", (Reference(TIME), reference.shift_s))
+        return Reference(reference.name) if reference.shift_s > 0 and reference.name in top.set_points else reference
+
     try:
-        return parse_formula(text)
+        return parse_formula(text, top.formulas if expand else {}).substituted(foreseen)
     except ValueError as error:
         raise ValueError(f"{key} {excerpt(text)!r}: {error}") from error
+
+
+def _named(top: TopSection) -> dict[str, Formula]:
+    # A slip is reported in the formula that has it, and not in one that uses it.
+    for name, text in top.formulas.items():
+        _formula(top, f"[formulas] {excerpt(name)}", text, expand=False)
+    return {name: _formula(top, f"[formulas] {excerpt(name)}", text) for name, text in top.formulas.items()}
+
+
+def _reward(top: TopSection) -> Formula | None:
+    if top.reward is not None:
+        return _formula(top, "reward", top.reward)
+    if not top.track and not top.limits:
+        line = 'a line such as reward = "-abs(level - 1)" above the first [section]'
+        raise ValueError(f"reward is missing; add {line}, or a section [track] or [limits]")
+    return None
+
+
+def _set_point(top: TopSection, name: str) -> Formula:
+    target = top.track[name]
+    if isinstance(target, float):
+        return Formula(repr(target), target)
+    return _formula(top, f"[track] {excerpt(name)}", target)
 
 
 def _observed(top: TopSection) -> tuple[Formula, ...]:
@@ -352,7 +434,7 @@ def _observed(top: TopSection) -> tuple[Formula, ...]:
         raise wrong("observe", top.observe, 'a list of signals, such as ["level", "flow"]')
     formulas: dict[str, Formula] = {}
     for text in top.observe:
-        formula = _formula("observe", text)
+        formula = _formula(top, "observe", text)
         if formula.text in formulas:
             raise ValueError(f"observe has {excerpt(formula.text)!r} twice; keep one")
         formulas[formula.text] = formula

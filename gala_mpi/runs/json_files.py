@@ -63,7 +63,7 @@ def write_spaces(run: Path, layout: dict[str, list[str]], description: dict[str,
 
 
 SIGNALS_FILE = "signals.json"
-# Format 2 adds `whole` and `ramp_from` to the actions.
+# Format 2 adds `whole` and `ramp_from` to the actions, and `goals`.
 _SIGNALS = JsonFile(SIGNALS_FILE, Signals, format=2, largest_bytes=2**28)
 
 

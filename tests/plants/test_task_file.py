@@ -25,7 +25,7 @@ def test_times_are_divided_despite_rounding(task):
 
 
 MISTAKES = [
-    ({"format": "2", "later": "1"}, "upgrade gala-mpi"),
+    ({"format": "3", "later": "1"}, "upgrade gala-mpi"),
     ({"period": "0,5"}, "not valid TOML.*period = 0,5"),
     ({"period": None}, "period is missing"),
     ({"period": "nan"}, "finite"),

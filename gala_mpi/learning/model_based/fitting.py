@@ -174,10 +174,14 @@ class RewardFormula(NamedTuple):
 
 
 class FormulaGuard:
-    """Tries what is `known` of the reward on the data of each fit, and calls `warn` with a line if it is wrong."""
+    """Tries what `known` gives of the reward on the data of each fit, and calls `warn` with a line if it is wrong."""
 
     def __init__(
-        self, known: KnownReward | None, layout: HistoryLayout, actions: Actions, warn: Callable[[str], None]
+        self,
+        known: Callable[[], KnownReward | None],
+        layout: HistoryLayout,
+        actions: Actions,
+        warn: Callable[[str], None],
     ) -> None:
         self._known = known
         self._layout = layout
@@ -186,7 +190,7 @@ class FormulaGuard:
 
     def formula_for(self, rows: Array, successors: Array, units: Units) -> RewardFormula | None:
         """Return the formula for transitions (n,) with these `successors`, if it may be used."""
-        known = self._known
+        known = self._known()
         if known is None or known.term is None:
             return None
         failed = rows["terminated"] & (rows["reward"] <= known.failure_reward)
@@ -206,7 +210,7 @@ class FormulaGuard:
 
     def relabel(self, rows: Array) -> None:
         """Give another run's transitions (n,) a whole formula's rewards. A termination may be a failure, and stays."""
-        known = self._known
+        known = self._known()
         if known is not None and known.term is not None and not known.obstacle:
             computed = self._computed(known.term, rows)
             np.copyto(rows["reward"], computed, where=np.isfinite(computed) & ~rows["terminated"])

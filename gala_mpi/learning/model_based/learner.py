@@ -88,7 +88,7 @@ class ModelBased(OffPolicy):
 
         known = find_kind(context.config.for_real_episodes().environment).describe().known_reward
         warn = partial(cast(Warnings, simulators.normaliser.warnings).once, "formula")
-        self._guard = FormulaGuard(known, self._layout, simulators.actions, warn)
+        self._guard = FormulaGuard(partial(self.back_off.with_goals, known), self._layout, simulators.actions, warn)
         self._evidence = Evidence()
         self._networks = Networks(self._layout, torch.Generator())
         self._inheritance: Inheritance | None = None
