@@ -67,13 +67,21 @@ def to_grey(screen: _Bytes, palette: npt.NDArray[np.int16], kept: _Bytes, grey: 
 def push_frame(screen: _Bytes, other: _Bytes, pooled: _Bytes, stack: _Bytes, /) -> None: ...
 def update_moments(rows: _Array, count: _Array, mean: _Array, squares: _Array, /) -> None: ...
 def all_within(rows: _Array, lower: _Array, upper: _Array, /) -> bool: ...
+def normalise_rows(rows: _Array, mean: _Array, deviation: _Array, farthest: float, out: _Array, /) -> None: ...
 def deviations(
     count: _Array, mean: _Array, squares: _Array, out: _Array, floor: tuple[float, float, float], /
 ) -> None: ...
 
 class DeltaChain:
     def __init__(
-        self, steps: int, simulators: int, height: int, width: int, layers: tuple[tuple[int, int, int], ...], /
+        self,
+        steps: int,
+        simulators: int,
+        height: int,
+        width: int,
+        layers: tuple[tuple[int, int, int], ...],
+        planes: int = 4,
+        /,
     ) -> None: ...
     def forward(
         self,

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from gala_mpi import _learning
+from gala_mpi.control.arrays import cast, library
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Algorithm, Context, Saved, Update
 from gala_mpi.learning.back_off import tightened
@@ -22,6 +23,7 @@ from gala_mpi.learning.optimisers import OPTIMISERS, Descent
 from gala_mpi.learning.pixels.tuning import keep_freed_memory, speed_of_bfloat16
 from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.learning.rollout.collector import Collector
+from gala_mpi.learning.rollout.devices import Column
 from gala_mpi.learning.rollout.engines import Kernels, Scalar, autograd_requested, can_fuse
 from gala_mpi.learning.rollout.steps import Rollout
 from gala_mpi.learning.schedule import critic_factor, decayed
@@ -195,10 +197,10 @@ def compute_returns(rollout: Rollout, gamma: float, trace: float, values: torch.
         trace: The lambda of generalised advantage estimation.
         values: The values (T, N) of the rollout's observations.
     """
-    return lambda_returns(rollout, gamma, trace, torch.cat((values, rollout.last_values[None])))
+    return torch.as_tensor(lambda_returns(rollout, gamma, trace, torch.cat((values, rollout.last_values[None]))))
 
 
-def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, values: torch.Tensor) -> torch.Tensor:
+def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, values: Column) -> Column:
     """Compute discounted returns (T, N), which are bootstrapped from values.
 
     A termination ends the sum, and a truncation continues it with the value of the final observation. Returns less
@@ -209,16 +211,18 @@ def lambda_returns(steps: Rollout | Transitions, gamma: float, trace: float, val
         gamma: The discount.
         trace: Lambda. At 1 these are n-step returns. With less, what follows a step is a mix of its value and its
             return.
-        values: The values (T + 1, N) of the observations, and last those of what follows the steps.
+        values: The values (T + 1, N) of the observations, and last those of what follows the steps. They are
+            tensors or arrays, as the steps and the result are.
     """
-    not_over = gamma * (~steps.terminated).float()
+    not_over = gamma * cast(~steps.terminated, np.float32)
     cut = not_over * steps.truncated
-    returns = torch.addcmul(steps.rewards, cut, steps.truncated_values)
+    # In float64 the product is exact, so this rounds as one fused operation does.
+    returns = cast(steps.rewards + cast(cut, np.float64) * steps.truncated_values, np.float32)
     continuing = not_over - cut
     # A step that a restart has broken is worth its own value: the episode was truncated before it.
-    returns = torch.where(steps.truncated & ~steps.valid, values[:-1], returns)
-    if returns.is_cpu and returns.dtype == values.dtype == torch.float32:
-        _learning.lambda_returns(continuing.numpy(), values.numpy(), trace, returns.numpy())
+    returns = library(returns).where(steps.truncated & ~steps.valid, values[:-1], returns)
+    if isinstance(returns, np.ndarray) or (returns.is_cpu and returns.dtype == torch.float32):
+        _learning.lambda_returns(np.asarray(continuing), np.asarray(values), trace, np.asarray(returns))
         return returns
     next_return = values[-1]
     for t in reversed(range(len(returns))):

@@ -26,14 +26,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 
+from gala_mpi.control.arrays import cast
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Context, Saved
 from gala_mpi.learning.on_policy import Losses, OnPolicy, explained_variance, lambda_returns
+from gala_mpi.learning.rollout.devices import Column, as_column
 from gala_mpi.learning.rollout.engines import Minibatch, Terms
 from gala_mpi.learning.rollout.steps import (
     Rollout,
@@ -54,8 +56,6 @@ if TYPE_CHECKING:
 SCALE = "advantage_scale"
 WINDOW = "window"
 COUNTERS = "window.counters"
-# On a CPU rows are an array, which is much quicker to split and to hand to the kernels.
-Rows: TypeAlias = torch.Tensor | Array
 
 
 @dataclass(frozen=True)
@@ -63,32 +63,25 @@ class Epoch:
     """A window with its values, returns and scaled advantages (S, N)."""
 
     window: Transitions
-    values: torch.Tensor
-    returns: torch.Tensor
-    advantages: torch.Tensor
+    values: Column
+    returns: Column
+    advantages: Column
     valid_share: float
 
-    @cached_property
-    def columns(self) -> list[torch.Tensor]:
+    @property
+    def columns(self) -> list[Column]:
         """What the loss reads of each row, in the order of a `Minibatch`."""
         window = self.window
         return [window.observations[:-1], window.actions, window.log_probs, self.advantages, self.returns, window.valid]
 
     @cached_property
-    def arrays(self) -> list[Array]:
-        """The columns as the kernels take them."""
-        return [column.numpy() for column in self.columns]
-
-    @cached_property
-    def _errors(self) -> torch.Tensor:
+    def _errors(self) -> Column:
         return self.returns - self.values
 
-    def standardise(self, rows: Rows) -> None:
+    @np.errstate(all="ignore")
+    def standardise(self, rows: Column) -> None:
         """Overwrite the advantages of a minibatch with ones that have a mean of 0 and a deviation of 1 within it."""
-        tensors = self._errors, self.window.valid, self.advantages
-        errors, valid, advantages = ((one if torch.is_tensor(rows) else one.numpy()).ravel() for one in tensors)
-        with np.errstate(all="ignore"):
-            advantages[rows] = standardised(errors[rows], valid[rows])
+        self.advantages.ravel()[rows] = standardised(self._errors.ravel()[rows], self.window.valid.ravel()[rows])
 
 
 class PPO(OnPolicy):
@@ -109,7 +102,7 @@ class PPO(OnPolicy):
         # The step of this rollout with which the window ends, and the steps until its next move.
         self._window_end = 0
         self._steps_to_move = 0
-        self._pending_minibatches: deque[Rows] = deque()
+        self._pending_minibatches: deque[Column] = deque()
         # The minibatches that were still to come at a checkpoint are drawn anew.
         self._minibatches_to_redraw = 0
         self._discards_rollout = False
@@ -141,7 +134,8 @@ class PPO(OnPolicy):
         }
         if self._parameters_before is not None and (epoch := self._epoch):
             metrics["update_norm"] = torch.linalg.vector_norm(self.flat.data - self._parameters_before)
-            metrics["explained_variance"] = explained_variance(epoch.values, epoch.returns, epoch.window.valid)
+            columns = epoch.values, epoch.returns, epoch.window.valid
+            metrics["explained_variance"] = explained_variance(*map(torch.as_tensor, columns))
         return Losses(**metrics)
 
     def _follow_schedules(self, progress: float) -> None:
@@ -195,32 +189,32 @@ class PPO(OnPolicy):
         if self.context.peers.mix():
             self.forget()
 
-    @torch.no_grad()
+    # Parameters that are not finite are the exchange's to deal with.
+    @np.errstate(all="ignore")
     def _begin_epoch(self, window: Transitions) -> None:
         """Compute the returns and advantages of a window."""
         engine = self.collector.rereading
         if self.settings.interleave:
             values = engine.estimate_values(window.observations, window.states, window.begins)
         else:
-            values = torch.cat((engine.taken()[1], engine.last_values[None]))
+            values = as_column(torch.cat((engine.taken()[1], engine.last_values[None])))
         returns = lambda_returns(window, self._gamma, self.settings.gae_lambda, values)
         advantages = (returns - values[:-1]) * window.valid
         if self.settings.interleave:
             advantages = self._scale.scaled(advantages, window.valid)
-        valid_share = max(int(window.valid.sum()), 1) / advantages.numel()
+        valid_share = max(int(window.valid.sum()), 1) / math.prod(advantages.shape)
         self._epoch = Epoch(window, values[:-1], returns, advantages, valid_share)
         self._lap("loss")
 
-    def _draw_minibatches(self) -> list[Rows]:
+    def _draw_minibatches(self) -> list[Column]:
         """Deal out the window's rows (n,) for one epoch, or sequences (L, n) for a core. A short window has fewer."""
         assert self._epoch is not None
         window = self._epoch.window
         steps, count = window.rewards.shape
         parts = min(math.ceil(self.settings.minibatches * steps / self.settings.rollout_steps), steps * count)
         if not window.states.shape[-1]:
-            order = self.collector.shuffled(steps * count)
+            drawn = as_column(self.collector.shuffled(steps * count))
             size, longer = divmod(steps * count, parts)
-            drawn = order.numpy() if order.is_cpu else order
             ends = [part * size + min(part, longer) for part in range(parts + 1)]
             return [drawn[begin:end] for begin, end in pairwise(ends)]
         pieces = sequences_per_trajectory(steps, count, parts)
@@ -228,9 +222,9 @@ class PPO(OnPolicy):
         order = self.collector.shuffled(pieces * count)
         firsts = (order // count * length).clamp(max=steps - length) * count + order % count
         rows = firsts + count * torch.arange(length, device=order.device)[:, None]
-        return list(rows.tensor_split(min(parts, len(order)), 1))
+        return [as_column(part) for part in rows.tensor_split(min(parts, len(order)), 1)]
 
-    def _gradient(self, rows: Rows) -> Terms:
+    def _gradient(self, rows: Column) -> Terms:
         """Write the flat gradient of a minibatch, and return the terms of its loss."""
         epoch = self._epoch
         assert epoch is not None
@@ -239,14 +233,16 @@ class PPO(OnPolicy):
         weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
         return self.collector.passes.gradient(
             self.flat.grad,
-            lambda: self._loss(epoch, torch.as_tensor(rows), weight),
-            lambda: Minibatch(epoch.arrays, np.asarray(rows), (weight, *self._coefficients)),
+            lambda: self._loss(epoch, rows, weight),
+            lambda: Minibatch(epoch.columns, rows, (weight, *self._coefficients)),
         )
 
-    def _loss(self, epoch: Epoch, rows: torch.Tensor, weight: float) -> tuple[torch.Tensor, Terms]:
+    def _loss(self, epoch: Epoch, rows: Column, weight: float) -> tuple[torch.Tensor, Terms]:
         window = epoch.window
-        actions, log_probs, advantages, returns, valid = (column.flatten(0, 1)[rows] for column in epoch.columns[1:])
-        outputs, values = self.collector.rereading.evaluate(window.observations, window.states, window.begins, rows)
+        chosen = [column.reshape(-1, *column.shape[2:])[rows] for column in epoch.columns[1:]]
+        actions, log_probs, advantages, returns, valid = map(torch.as_tensor, chosen)
+        seen = window.observations, window.states, window.begins
+        outputs, values = self.collector.rereading.evaluate(*map(torch.as_tensor, (*seen, rows)))
         new_log_probs, entropies = self.model.actor.distribution.evaluate(outputs, actions)
         samples = Samples(
             log_ratios=new_log_probs - log_probs,
@@ -296,7 +292,7 @@ class PPO(OnPolicy):
             self._minibatches_to_redraw or len(self._pending_minibatches),
             *self.collector.kind(self.mixes),
         ]
-        return state | {COUNTERS: np.array(counters, np.int64)} | pack_tensors(WINDOW, vars(self._window))
+        return state | {COUNTERS: np.array(counters, np.int64)} | pack_tensors(WINDOW, self._window.tensors)
 
     def restore(self, saved: Saved) -> bool:
         continues = super().restore(saved)
@@ -314,10 +310,10 @@ class PPO(OnPolicy):
         fits = 0 < steps <= self.settings.rollout_steps and window_end <= collector.steps
         if not fits or kind != collector.kind(self.mixes):
             return
-        tensors = unpack_tensors(WINDOW, state, vars(collector.transitions(0, steps)), collector.choices)
+        tensors = unpack_tensors(WINDOW, state, collector.transitions(0, steps).tensors, collector.choices)
         if tensors is None:
             return
-        self._window = Transitions(**tensors)
+        self._window = Transitions.from_tensors(tensors)
         self._window_end = window_end
         self._steps_to_move = steps_to_move
         self._minibatches_to_redraw = to_redraw
@@ -481,11 +477,11 @@ class AdvantageScale:
         self.sums = np.zeros(2)
         """The decayed sums of squared advantages and of their number. Checkpoints hold them."""
 
-    def scaled(self, advantages: torch.Tensor, valid: torch.Tensor) -> torch.Tensor:
+    def scaled(self, advantages: Column, valid: Column) -> Column:
         """Take in the advantages (S, N) of a window, which are 0 where not `valid`, and return them scaled."""
         rows = int(valid.sum())
         if not HEURISTICS.advantage_scale_rows:
-            return standardised(advantages, valid)
+            return cast(standardised(advantages, valid), np.float32)
         self.sums *= 1 - min(rows / HEURISTICS.advantage_scale_rows, 1) / self._epochs
-        self.sums += float(advantages.double().square().sum()), rows
+        self.sums += float((cast(advantages, np.float64) ** 2).sum()), rows
         return advantages / (math.sqrt(self.sums[0] / max(self.sums[1], 1)) + LEAST_DEVIATION)

@@ -117,3 +117,14 @@ def deviations(count, mean, squares, out, floor, /):
     cdef void *sums = args.sized(squares, "squares", "d", counts.count)
     cdef void *result = args.sized(out, "out", "d", counts.count, WRITE)
     c.deviations(counts.count, counts.view.buf, means, sums, relative, least, most, result)
+
+
+def normalise_rows(rows, mean, deviation, float farthest, out, /):
+    """Write (rows - mean) / deviation, within `farthest` of 0, into float32. The others are float64: (N, n) and (n,)."""
+    cdef Arguments args = new_arguments()
+    cdef Buffer *batch = take_matrix(args, rows, "rows", "d")
+    cdef size_t length = batch.view.shape[0], n = batch.view.shape[1]
+    cdef void *means = args.sized(mean, "mean", "d", n)
+    cdef void *deviations = args.sized(deviation, "deviation", "d", n)
+    cdef float *result = args.floats(out, "out", length * n, WRITE)
+    c.normalise_rows(n, length, batch.view.buf, means, deviations, farthest, args.scratch(n, sizeof(float)), result)

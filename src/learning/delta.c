@@ -86,7 +86,7 @@ struct delta *delta_new(const struct delta_shape *shape)
     if (chain == NULL)
         return NULL;
     *chain = (struct delta){shape->steps, shape->simulators, shape->depth, .pixels = pixels};
-    chain->stacks = allocate(slots, PLANES * pixels, &failed);
+    chain->stacks = allocate(slots, shape->layers->inputs * pixels, &failed);
     chain->differs = allocate(pixels, 1, &failed);
     chain->bounds = allocate(slots, PLANES * sizeof(float), &failed);
     for (size_t l = 0; l < shape->depth; l++) {
@@ -176,11 +176,11 @@ OUT_OF_LINE void log_pixels(struct delta *chain, size_t entry, size_t from, size
 {
     struct stage *s = chain->stages;
     struct mark end = s->entries[entry];
-    size_t pixels = chain->pixels;
-    const uint8_t *old = chain->stacks + from * PLANES * pixels;
+    size_t pixels = chain->pixels, planes = s->is.inputs;
+    const uint8_t *old = chain->stacks + from * planes * pixels;
     uint8_t *restrict differs = memset(chain->differs, 0, pixels);
-    float bounds[PLANES], *old_bounds = chain->bounds + from * PLANES;
-    for (size_t c = 0; c < PLANES; c++) {
+    float bounds[PLANES] = {0}, *old_bounds = chain->bounds + from * PLANES;
+    for (size_t c = 0; c < planes; c++) {
         uint8_t any = 0;
         for (size_t p = 0; p < pixels; p++) {
             any |= stack[c * pixels + p];
@@ -197,7 +197,7 @@ OUT_OF_LINE void log_pixels(struct delta *chain, size_t entry, size_t from, size
             if (!differs[p])
                 continue;
             size_t first = end.term;
-            for (size_t c = 0, at = p; c < PLANES; c++, at += pixels) {
+            for (size_t c = 0, at = p; c < planes; c++, at += pixels) {
                 float difference = scaled(scaling, p, stack[at], bounds[c]) - scaled(scaling, p, old[at], old_bounds[c]);
                 log_term(s, &end, c, difference, difference != 0.0f);
             }
@@ -205,7 +205,7 @@ OUT_OF_LINE void log_pixels(struct delta *chain, size_t entry, size_t from, size
         }
     }
     s->entries[entry + 1] = end;
-    memcpy(chain->stacks + to * PLANES * pixels, stack, PLANES * pixels);
+    memcpy(chain->stacks + to * planes * pixels, stack, planes * pixels);
     memcpy(chain->bounds + to * PLANES, bounds, sizeof bounds);
 }
 

@@ -8,6 +8,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+/* A stack of frames has PLANES planes, and no image has more. */
 enum { PLANES = 4, MOST_LAYERS = 4 };
 
 /* A square kernel without padding, from (height, width, inputs) to (down, across, outputs). */

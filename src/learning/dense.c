@@ -9,6 +9,8 @@
 
 /* Columns after the last whole GROUP are summed in another order, so it does not depend on the width of a vector. */
 enum { GROUP = 8, BLOCK = 64, TILE = 4 };
+/* A wide layer is taken PANEL inputs at a time, so that those of a block stay in the nearest cache. */
+enum { PANEL = 128 };
 static const float HALF_LOG_2_PI = 0.91893853f;
 
 /* Element (i, j) is at[i * down + j * across]. */
@@ -17,47 +19,55 @@ struct strided {
     size_t down, across;
 };
 
+/* c (m, n) += a (m, k) times b (k, n). The rows of c are `stride` apart. */
+struct product {
+    size_t n, k, stride;
+};
+
 /* A tile of the product that fits the registers: `high` and `wide` are constants wherever this is inlined. */
-INLINE void add_tile(size_t high, size_t wide, size_t n, size_t k, struct strided a, const float *b, float *c)
+INLINE void add_tile(size_t high, size_t wide, struct product of, struct strided a, const float *b, float *c)
 {
     lanes sums[TILE][2];
     for (size_t i = 0; i < high; i++)
         for (size_t j = 0; j < wide; j++)
-            sums[i][j] = *(lanes *)(c + i * n + j * WIDTH);
-    for (size_t p = 0; p < k; p++)
+            sums[i][j] = *(lanes *)(c + i * of.stride + j * WIDTH);
+    for (size_t p = 0; p < of.k; p++)
         for (size_t i = 0; i < high; i++)
             for (size_t j = 0; j < wide; j++)
-                sums[i][j] += a.at[i * a.down + p * a.across] * *(const lanes *)(b + p * n + j * WIDTH);
+                sums[i][j] += a.at[i * a.down + p * a.across] * *(const lanes *)(b + p * of.n + j * WIDTH);
     for (size_t i = 0; i < high; i++)
         for (size_t j = 0; j < wide; j++)
-            *(lanes *)(c + i * n + j * WIDTH) = sums[i][j];
+            *(lanes *)(c + i * of.stride + j * WIDTH) = sums[i][j];
 }
 
-INLINE void add_rows(size_t high, size_t n, size_t k, struct strided a, const float *restrict b, float *restrict c)
+INLINE void add_rows(size_t high, struct product of, struct strided a, const float *restrict b, float *restrict c)
 {
     size_t j = 0;
-    for (; j + 2 * WIDTH <= n; j += 2 * WIDTH)
-        add_tile(high, 2, n, k, a, b + j, c + j);
-    for (; j + GROUP <= n; j += GROUP)
-        add_tile(high, GROUP / WIDTH, n, k, a, b + j, c + j);
-    for (; j < n; j++) {
+    for (; j + 2 * WIDTH <= of.n; j += 2 * WIDTH)
+        add_tile(high, 2, of, a, b + j, c + j);
+    for (; j + GROUP <= of.n; j += GROUP)
+        add_tile(high, GROUP / WIDTH, of, a, b + j, c + j);
+    for (; j < of.n; j++) {
         float sums[TILE] = {0};
-        for (size_t p = 0; p < k; p++)
+        for (size_t p = 0; p < of.k; p++)
             for (size_t i = 0; i < high; i++)
-                sums[i] += a.at[i * a.down + p * a.across] * b[p * n + j];
+                sums[i] += a.at[i * a.down + p * a.across] * b[p * of.n + j];
         for (size_t i = 0; i < high; i++)
-            c[i * n + j] += sums[i];
+            c[i * of.stride + j] += sums[i];
     }
 }
 
-/* c (m, n) += a (m, k) times b (k, n). */
-OUT_OF_LINE void add_product(size_t m, size_t n, size_t k, struct strided a, const float *restrict b,
-                             float *restrict c)
+OUT_OF_LINE void add_product(size_t m, struct product of, struct strided a, const float *restrict b, float *restrict c)
 {
-    for (; m >= TILE; m -= TILE, a.at += TILE * a.down, c += TILE * n)
-        add_rows(TILE, n, k, a, b, c);
-    for (; m > 0; m--, a.at += a.down, c += n)
-        add_rows(1, n, k, a, b, c);
+    for (; m >= TILE; m -= TILE, a.at += TILE * a.down, c += TILE * of.stride)
+        add_rows(TILE, of, a, b, c);
+    for (; m > 0; m--, a.at += a.down, c += of.stride)
+        add_rows(1, of, a, b, c);
+}
+
+INLINE size_t panel_of(size_t left)
+{
+    return left < PANEL ? left : PANEL;
 }
 
 INLINE size_t padded(size_t rows)
@@ -84,16 +94,36 @@ size_t dense_scratch(const struct dense *policy, size_t count)
     return 3 * activations_of(policy, count);
 }
 
+typedef float four __attribute__((vector_size(4 * sizeof(float)), aligned(sizeof(float)), may_alias));
+
+/* Column j of `out`, whose rows are `stride` apart, becomes the `length` values at in[j]. There are `count` of them. */
+OUT_OF_LINE void write_columns(size_t count, size_t length, const float *const *in, size_t stride, float *restrict out)
+{
+    size_t j = 0, whole = length / 4 * 4;
+    for (; j + 4 <= count; j += 4)
+        for (size_t i = 0; i < whole; i += 4) {
+            four a = *(const four *)(in[j] + i), b = *(const four *)(in[j + 1] + i);
+            four c = *(const four *)(in[j + 2] + i), d = *(const four *)(in[j + 3] + i);
+            UNROLLED
+            for (size_t k = 0; k < 4; k++)
+                *(four *)(out + (i + k) * stride + j) = (four){a[k], b[k], c[k], d[k]};
+        }
+    for (size_t k = whole < length ? 0 : j; k < count; k++)
+        for (size_t i = k < j ? whole : 0; i < length; i++)
+            out[i * stride + k] = in[k][i];
+}
+
 /* The inputs of a block, from the observations that `rows` names; from the first ones if it is NULL. */
 static void gather(size_t features, size_t count, const float *observations, const int64_t *rows, float *restrict x)
 {
     size_t n = padded(count);
+    const float *in[BLOCK];
     if (n != count)
         memset(x, 0, features * n * sizeof *x);
-    for (size_t r = 0; r < count; r++) {
-        const float *row = observations + (rows ? (size_t)rows[r] : r) * features;
-        for (size_t f = 0; f < features; f++)
-            x[f * n + r] = row[f];
+    for (size_t first = 0; first < features; first += PANEL) {
+        for (size_t r = 0; r < count; r++)
+            in[r] = observations + (rows ? (size_t)rows[r] : r) * features + first;
+        write_columns(count, panel_of(features - first), in, n, x + first * n);
     }
 }
 
@@ -106,7 +136,10 @@ OUT_OF_LINE float *forward(const struct dense *policy, const struct layer *layer
         for (size_t o = 0; o < outputs; o++)
             for (size_t r = 0; r < n; r += WIDTH)
                 *(lanes *)(y + o * n + r) = (lanes){0} + policy->data[(size_t)layer->bias + o];
-        add_product(outputs, n, inputs, (struct strided){policy->data + layer->weight, inputs, 1}, x, y);
+        for (size_t i = 0; i < inputs; i += PANEL) {
+            struct strided weight = {policy->data + layer->weight + i, inputs, 1};
+            add_product(outputs, (struct product){n, panel_of(inputs - i), n}, weight, x + i * n, y);
+        }
         if (left && policy->relu)
             for (size_t i = 0; i < outputs * n; i++)
                 y[i] = y[i] < 0.0f ? 0.0f : y[i];
@@ -119,24 +152,36 @@ OUT_OF_LINE float *forward(const struct dense *policy, const struct layer *layer
 }
 
 /* Back through a network whose outputs `y` were replaced by their gradient, as each layer's are in turn. */
-OUT_OF_LINE void backward(const struct dense *policy, const struct layer *first, size_t count, float *y,
-                          float *restrict grad, float *restrict by_row, float *restrict below)
+OUT_OF_LINE void backward(const struct dense *policy, const struct layer *first, const struct minibatch *block,
+                          float *y, float *restrict grad, float *restrict by_row, float *restrict below)
 {
-    size_t n = padded(count);
+    size_t count = block->count, n = padded(count);
     for (const struct layer *layer = first + policy->depth - 1;; layer--) {
         size_t inputs = (size_t)layer->inputs, outputs = (size_t)layer->outputs;
         float *x = y - inputs * n;
-        for (size_t r = 0; r < count; r++) {
-            for (size_t i = 0; i < inputs; i++)
-                by_row[r * inputs + i] = x[i * n + r];
+        for (size_t r = 0; r < count; r++)
             for (size_t o = 0; o < outputs; o++)
                 grad[(size_t)layer->bias + o] += y[o * n + r];
+        for (size_t at = 0; at < inputs; at += PANEL) {
+            size_t width = panel_of(inputs - at);
+            if (layer == first)
+                for (size_t r = 0; r < count; r++)
+                    memcpy(by_row + r * width, block->observations + (size_t)block->rows[r] * inputs + at,
+                           width * sizeof *by_row);
+            else {
+                const float *in[PANEL];
+                for (size_t i = 0; i < width; i++)
+                    in[i] = x + (at + i) * n;
+                write_columns(width, count, in, width, by_row);
+            }
+            add_product(outputs, (struct product){width, count, inputs}, (struct strided){y, n, 1}, by_row,
+                        grad + layer->weight + at);
         }
-        add_product(outputs, inputs, count, (struct strided){y, n, 1}, by_row, grad + layer->weight);
         if (layer == first)
             return;
         memset(below, 0, inputs * n * sizeof *below);
-        add_product(inputs, n, outputs, (struct strided){policy->data + layer->weight, 1, inputs}, y, below);
+        struct strided transposed = {policy->data + layer->weight, 1, inputs};
+        add_product(inputs, (struct product){n, outputs, n}, transposed, y, below);
         if (policy->relu)
             for (size_t i = 0; i < inputs * n; i++) {
                 float through = below[i];
@@ -289,6 +334,7 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
             if (batch->valid[batch->rows[next]])
                 rows[count++] = batch->rows[next];
         size_t n = padded(count);
+        struct minibatch block = {.observations = batch->observations, .rows = rows, .count = count};
         gather((size_t)actor->inputs, count, batch->observations, rows, scratch);
         float *out = forward(policy, actor, n, scratch), weight = loss->weight;
         for (size_t r = 0; r < count; r++) {
@@ -298,7 +344,7 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
             terms[ENTROPY] += weight * differentiate(policy, n, out + r, batch->actions, row, slope,
                                                      -weight * loss->entropy_weight, weight * loss->action_penalty, grad);
         }
-        backward(policy, actor, count, out, grad, scratch + room, scratch + 2 * room);
+        backward(policy, actor, &block, out, grad, scratch + room, scratch + 2 * room);
         out = forward(policy, critic, n, scratch);
         /* Python: `value_loss` in a2c.py and ppo.py. */
         for (size_t r = 0; r < count; r++) {
@@ -306,6 +352,6 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
             terms[VALUE_LOSS] += weight * error * error;
             out[r] = 2.0f * loss->value_weight * weight * error;
         }
-        backward(policy, critic, count, out, grad, scratch + room, scratch + 2 * room);
+        backward(policy, critic, &block, out, grad, scratch + room, scratch + 2 * room);
     }
 }

@@ -176,3 +176,4 @@ cdef extern from "moments.h":
     void update_moments(size_t, size_t, void *, void *, void *, void *)
     bint all_within(size_t, size_t, void *, void *, void *)
     void deviations(size_t, void *, void *, void *, double, double, double, void *)
+    void normalise_rows(size_t, size_t, void *, void *, void *, float, void *, void *)

@@ -36,3 +36,16 @@ void deviations(size_t n, const double *count, const double *mean, const double 
         out[i] = sqrt(squares[i] / (count[i] < 1.0 ? 1.0 : count[i]) + (added < most ? added : most));
     }
 }
+
+void normalise_rows(size_t n, size_t length, const double *rows, const double *mean, const double *deviation,
+                    float farthest, float *factors, float *out)
+{
+    for (size_t i = 0; i < n; i++)
+        factors[i] = (float)(1.0 / deviation[i]);
+    for (size_t r = 0; r < length; r++)
+        for (size_t i = 0; i < n; i++) {
+            float value = (float)(rows[r * n + i] - mean[i]) * factors[i];
+            value = value > farthest ? farthest : value;
+            out[r * n + i] = value < -farthest ? -farthest : value;
+        }
+}

@@ -13,4 +13,8 @@ int all_within(size_t n, size_t length, const double *rows, const double *lower,
 void deviations(size_t n, const double *count, const double *mean, const double *squares, double relative, double least,
                 double most, double *out);
 
+/* out (length, n) = (rows - mean) / deviation, within `farthest` of 0. `factors` (n,) is scratch memory. */
+void normalise_rows(size_t n, size_t length, const double *rows, const double *mean, const double *deviation,
+                    float farthest, float *factors, float *out);
+
 #endif

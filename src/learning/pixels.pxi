@@ -124,7 +124,7 @@ def centre(mean, weight, bias, by_weight=None, by_bias=None, /):
 
 @cython.final
 cdef class DeltaChain:
-    """Convolutions with ReLU over rollouts of stacks of 4 frames, computed from what differs between the stacks.
+    """Convolutions with ReLU over rollouts of stacks of planes, computed from what differs between the stacks.
 
     Args:
         steps: The length of a rollout.
@@ -132,6 +132,7 @@ cdef class DeltaChain:
         height: The height of a frame.
         width: The width of a frame.
         layers: The outputs, side and stride of each convolution.
+        planes: The frames or colours in a stack, at most 4.
     """
 
     cdef c.delta_shape shape
@@ -141,14 +142,14 @@ cdef class DeltaChain:
     cdef size_t rows
     cdef bint busy
 
-    def __cinit__(self, steps, simulators, height, width, tuple layers not None, /):
+    def __cinit__(self, steps, simulators, height, width, tuple layers not None, planes=4, /):
         self.shape.steps = integer(steps, "steps", 1, LARGEST_COUNT)
         self.shape.simulators = integer(simulators, "simulators", 1, LARGEST_COUNT)
         self.shape.depth = integer(len(layers), "number of layers", 1, c.MOST_LAYERS)
         cdef c.convolution layer
         layer.down = integer(height, "height", 1, LONGEST_SIDE)
         layer.across = integer(width, "width", 1, LONGEST_SIDE)
-        layer.outputs = c.PLANES
+        layer.outputs = integer(planes, "planes", 1, c.PLANES)
         self.pixels = layer.down * layer.across
         cdef size_t index
         for index in range(self.shape.depth):
@@ -160,6 +161,8 @@ cdef class DeltaChain:
             if layer.outputs % c.STRIP:
                 raise ValueError(f"outputs: expected a multiple of {<int>c.STRIP}, got {layer.outputs}")
             layer.side = integer(side, "side", 1, min(layer.height, layer.width))
+            if layer.side * layer.side * layer.inputs % 4:
+                raise ValueError("side: expected a multiple of 4 weights for each output")
             layer.stride = integer(stride, "stride", 1, LONGEST_SIDE)
             layer.down = (layer.height - layer.side) // layer.stride + 1
             layer.across = (layer.width - layer.side) // layer.stride + 1
@@ -195,7 +198,7 @@ cdef class DeltaChain:
         return parameters
 
     def forward(self, Py_ssize_t first, parameters, mean, factor, float farthest, stacks, out, /):
-        """Write the features (n, C, h, w) of uint8 stacks (n, 4, H, W), which are scaled as by `normalise_frames`.
+        """Write the features (n, C, h, w) of uint8 stacks (n, planes, H, W), scaled as by `normalise_frames`.
 
         The stacks are the rows from `first` on, which come in order. Row 0 begins a rollout with `parameters`: each
         layer's weight, channels last, and bias.
@@ -207,9 +210,10 @@ cdef class DeltaChain:
         scaling.factor = args.floats(factor, "factor", self.pixels)
         scaling.farthest = farthest
         cdef Buffer *buffer = args.array(stacks, "stacks", "B")
-        cdef size_t stack_size = c.PLANES * self.pixels, count = buffer.count // stack_size
+        cdef size_t planes = self.shape.layers[0].inputs, stack_size = planes * self.pixels
+        cdef size_t count = buffer.count // stack_size
         if not count or buffer.count % stack_size:
-            raise ValueError(f"stacks: expected whole stacks of 4 x {self.pixels} pixels")
+            raise ValueError(f"stacks: expected whole stacks of {planes} x {self.pixels} pixels")
         cdef float *features = args.floats(out, "out", count * self.features, WRITE)
         self.require_rows(0)
         cdef size_t row, begin = first, most = (self.shape.steps + 1) * self.shape.simulators

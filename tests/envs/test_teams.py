@@ -71,7 +71,7 @@ def test_memory_and_returns_belong_to_one_stay_of_an_agent():
     returns = compute_returns(rollout, 1.0, 1.0, rollout.values.detach())
     assert returns[:, 4].tolist() == [4, 3, 2, 1] and returns[[0, 3], 5].tolist() == [2, 2]
     assert float(returns[1, 6]) == pytest.approx(6 + float(rollout.truncated_values[2, 6]))
-    remembers = collector.transitions(0, 4).states[:4, 4:7].any(-1)
+    remembers = collector.transitions(0, 4).tensors["states"][:4, 4:7].any(-1)
     assert remembers.T.int().tolist() == [[0, 1, 1, 1], [0, 0, 0, 0], [0, 0, 1, 0]]
 
 

@@ -97,6 +97,14 @@ def test_the_squared_norm_is_that_of_float64(count):
     assert _learning.squared_norm(values) == pytest.approx(np.square(values, dtype=float).sum(), rel=1e-6)
 
 
+def test_rows_are_normalised_and_clipped_and_nan_stays():
+    rows, out = np.array([[3, 1e300], [-99, np.nan]]), np.empty((2, 2), np.float32)
+    _learning.normalise_rows(rows, np.array([1.0, 0.0]), np.array([4.0, 1.0]), 10, out)
+    np.testing.assert_array_equal(out, [[0.5, 10], [-10, np.nan]])
+    with pytest.raises(ValueError, match="out"):
+        _learning.normalise_rows(rows, *rows, 10, out[:1])
+
+
 def test_all_within_finds_any_value_beyond_its_column_s_bounds():
     rows, lower, upper = np.tile([0.0, 5.0, -5.0], (4, 1)), np.array([0, 4, -np.inf]), np.array([0.0, 6.0, -5.0])
     assert _learning.all_within(rows, lower, upper) and _learning.all_within(rows[:0], upper, lower)

@@ -1,8 +1,9 @@
-"""The tape's fast path for stacks of frames: a convolutional body that skips what did not change, and ReLU's zeros.
+"""The fast path for images that differ little: a convolutional body that skips what is the same, and ReLU's zeros.
 
-The parameters stand still during a rollout, so a convolution's output follows from that of the step before and the
-inputs that differ (`src/learning/delta.c`). Outputs and gradients are autograd's, up to rounding. Nothing is carried
-from one rollout to the next, and the choice of this path depends on no clock, so runs stay reproducible.
+While the parameters stand still, a convolution's output follows from that for another image and the inputs that differ
+(`src/learning/delta.c`). On the tape that image is the step before, and in a minibatch the row before. Outputs and
+gradients are autograd's, up to rounding. Nothing is carried from one rollout or minibatch to the next, and the choice
+of this path depends on no clock, so runs stay reproducible.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import mmap
 from collections.abc import Sequence
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +24,7 @@ from gala_mpi.learning.policies.bodies import CHAINS
 from gala_mpi.learning.policies.networks import Policy
 
 BODIES = (CHAINS["gala-cnn"], CHAINS["nature-cnn"])
-KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU, nn.Linear]
+KINDS = [*[nn.Conv2d, nn.ReLU] * 3, nn.Flatten, nn.Linear, nn.ReLU]
 # Fitted to benchmarks/speed/frames.py. The first convolution costs by the share of pixels that change. The others cost
 # by the share of tiles with a change, so scattered pixels cost far more than as many in one sprite.
 FIXED_COST = 0.25
@@ -33,6 +35,8 @@ TILE = 8
 HIGHEST_COST = 0.75
 # Stacks from which those shares are estimated.
 SAMPLE = 8
+# The first image of a batch is computed whole, which takes as long as torch does for this many.
+COST_OF_FIRST = 4.0
 # After this many rollouts in a row on one path, the other's memory is freed.
 KEPT_FOR = 8
 
@@ -49,8 +53,8 @@ def _geometry(convolutions: Sequence[nn.Conv2d]) -> tuple[tuple[int, int, int], 
 
 
 def has_sparse_body(policy: Policy) -> bool:
-    """Return whether a policy on a CPU is gala-cnn or nature-cnn on stacks of 4 frames."""
-    if [type(layer) for layers in policy.chains for layer in layers] != KINDS or policy.inputs.pixel_scaling is None:
+    """Return whether the body of a policy on a CPU is gala-cnn or nature-cnn, on images of up to 4 planes of bytes."""
+    if [type(layer) for layer in policy.body] != KINDS or policy.inputs.pixel_scaling is None:
         return False
     convolutions = [layer for layer in policy.body if isinstance(layer, nn.Conv2d)]
     plain = all(
@@ -62,19 +66,64 @@ def has_sparse_body(policy: Policy) -> bool:
     return plain and ordered and (_geometry(convolutions), len(policy.body[-2].get_parameter("weight"))) in BODIES
 
 
+def _cost_of_changes(changed: npt.NDArray[np.bool_]) -> float:
+    """Estimate the share of torch's time that it takes to follow the pixels (n, H, W) that have changed."""
+    down, across = (side // TILE for side in changed.shape[1:])
+    changed = changed[:, : down * TILE, : across * TILE]
+    tiles = changed.reshape(-1, TILE, across, TILE).any(1).any(-1)
+    pixels = COST_OF_PIXELS * np.count_nonzero(changed) + COST_OF_TILES * TILE**2 * np.count_nonzero(tiles)
+    return float(pixels / changed.size)
+
+
 def relative_cost(stacks: npt.NDArray[np.uint8], steps: int) -> float:
     """Estimate this path's time over torch's on one thread, from a rollout's first stacks (n, 4, H, W)."""
-    down, across = (side // TILE for side in stacks.shape[2:])
-    stacks = stacks[:SAMPLE, :, : down * TILE, : across * TILE]
-
-    def cost(changed: npt.NDArray[np.bool_]) -> float:
-        tiles = changed.reshape(-1, TILE, across, TILE).any(1).any(-1)
-        pixels = COST_OF_PIXELS * np.count_nonzero(changed) + COST_OF_TILES * TILE**2 * np.count_nonzero(tiles)
-        return float(pixels / changed.size)
-
-    in_time = cost(stacks[:, -1] != stacks[:, -2])
-    between_simulators = cost(stacks[:, -1] != stacks[0, -1])
+    stacks = stacks[:SAMPLE]
+    in_time = _cost_of_changes(stacks[:, -1] != stacks[:, -2])
+    between_simulators = _cost_of_changes(stacks[:, -1] != stacks[0, -1])
     return FIXED_COST + (steps * in_time + between_simulators) / (steps + 1)
+
+
+def _is_cheap(cost: float) -> bool:
+    # This path has one thread. Torch's time is taken to fall with the square root of its number of threads.
+    return cost <= HIGHEST_COST and cost**2 * torch.get_num_threads() <= 1
+
+
+def sparse_features(policy: Policy, observations: torch.Tensor) -> torch.Tensor | None:
+    """Return the features (n, U) of a batch by a policy that `has_sparse_body`, or None if torch is faster.
+
+    A backward pass through them adds to the gradients that the body's parameters have.
+    """
+    cost = FIXED_COST + COST_OF_FIRST / len(observations)
+    if observations.dtype != torch.uint8 or not _is_cheap(cost):
+        return None
+    images = policy.inputs.planes(observations)
+    rows = np.linspace(1, len(images) - 1, SAMPLE).astype(int)
+    changed = np.ascontiguousarray(images[rows] != images[rows - 1]).any(1)
+    if not _is_cheap(cost + _cost_of_changes(changed)):
+        return None
+    weight = policy.body[-2].get_parameter("weight")
+    units, width = weight.shape
+    hidden = torch.empty(len(images), units)
+    body = SparseBody(policy, len(images), 1, torch.empty(len(images), width), hidden)
+    if not body.is_finite():
+        return None
+    body.forward(0, observations)
+    features: torch.Tensor = _Differentiated.apply(hidden, weight, body)  # type: ignore[no-untyped-call]
+    return features
+
+
+class _Differentiated(torch.autograd.Function):
+    """Joins the features that a `SparseBody` has computed to autograd's graph. A weight makes them need a gradient."""
+
+    @staticmethod
+    def forward(context: Any, hidden: torch.Tensor, weight: torch.Tensor, body: SparseBody) -> torch.Tensor:
+        context.body = body
+        return hidden.clone()
+
+    @staticmethod
+    def backward(context: Any, grad: torch.Tensor) -> tuple[None, None, None]:
+        context.body.backward(grad.contiguous())
+        return None, None, None
 
 
 class DenseInputs:
@@ -108,8 +157,8 @@ class SparseBody:
         self._inputs = policy.inputs
         self._steps = steps
         self._count = count
-        _, height, width = policy.inputs.shape
-        self._shape = (steps, count, height, width, _geometry(convolutions))
+        planes, height, width = policy.inputs.shape
+        self._shape = (steps, count, height, width, _geometry(convolutions), planes)
         self._declined = 0
         self._parameters = list(policy.body.parameters())
         self._values = [_in_memory_order(parameter) for parameter in self._parameters]
@@ -130,15 +179,16 @@ class SparseBody:
         """Return whether a rollout that begins with these observations (n, ...) should take this path."""
         if observations.dtype != torch.uint8:
             return False
-        cost = relative_cost(observations.numpy().reshape(-1, *self._inputs.shape), self._steps)
-        # This path has one thread. Torch's time is taken to fall with the square root of its number of threads.
-        if cost > HIGHEST_COST or cost**2 * torch.get_num_threads() > 1:
+        if not _is_cheap(relative_cost(self._inputs.planes(observations), self._steps)):
             self._declined += 1
             if self._declined == KEPT_FOR:
                 vars(self).pop("_chain", None)
             return False
         self._declined = 0
-        # Skipping a zero would hide a weight that is not finite.
+        return self.is_finite()
+
+    def is_finite(self) -> bool:
+        """Return whether the weights are finite. Skipping a zero would hide one that is not."""
         return all(_native.all_finite(weight) for weight in self._values[::2])
 
     def forward(self, turn: int, observations: torch.Tensor) -> None:
@@ -148,7 +198,8 @@ class SparseBody:
         assert scaling is not None
         *convolutions, weight, bias = self._values
         features = self._features[rows]
-        self._chain.forward(rows.start, convolutions, *scaling, observations.numpy(), features)
+        images = np.ascontiguousarray(self._inputs.planes(observations))
+        self._chain.forward(rows.start, convolutions, *scaling, images, features)
         _learning.linear_forward(features, weight, bias, self._hidden[rows])
         if rows.stop == self._count:
             self._chain.means(self._means)

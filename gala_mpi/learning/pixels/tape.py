@@ -179,7 +179,8 @@ class Tape(Engine):
         if any(sum(isinstance(layer, WEIGHTED) for layer in layers) == 1 for layers in chains):
             dtype = torch.float32
         self._inputs = policy.inputs.make(rows, dtype, device)
-        may_be_sparse = device.type == "cpu" and dtype == torch.float32 and has_sparse_body(policy)
+        on_stacks = device.type == "cpu" and dtype == torch.float32 and policy.inputs.are_stacks
+        may_be_sparse = on_stacks and has_sparse_body(policy)
         if may_be_sparse:
             self._dense_inputs = DenseInputs(self._inputs)
             self._inputs = self._dense_inputs.tensor

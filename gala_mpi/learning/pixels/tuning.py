@@ -40,13 +40,21 @@ def speed_of_bfloat16(policy: Policy, observations: torch.Tensor, *, several: bo
         several: Whether the algorithm goes over a rollout several times.
     """
     FlatParameters(policy)
-    batches = _moving(observations) if has_sparse_body(policy) else [observations] * (STEPS + 1)
+    batches = [observations] * (STEPS + 1)
+    if has_sparse_body(policy):
+        # In minibatches the format matters only for images that the sparse path declines.
+        on_tape = policy.inputs.are_stacks and not several
+        batches = _moving(observations) if on_tape else [_noise(observations)] * (STEPS + 1)
     try:
         ways = [make_passes(policy, STEPS, observations, one, several=several) for one in FORMATS]
         return _ratio(ways, batches)
     except RuntimeError:
         # A user's network may need what torch lacks in bfloat16. Any other error comes again with the first rollout.
         return 0.0
+
+
+def _noise(like: torch.Tensor) -> torch.Tensor:
+    return torch.randint(256, like.shape, generator=torch.Generator()).to(like.dtype)
 
 
 def _moving(like: torch.Tensor) -> list[torch.Tensor]:

@@ -54,13 +54,23 @@ class Inputs:
 
     @cached_property
     def pixel_scaling(self) -> PixelScaling | None:
-        """Each pixel's mean and factor (H, W), and the bound on inputs. None unless they are stacks of 4 frames."""
+        """Each pixel's mean and factor (H, W), and the bound on inputs. None but for images of up to 4 planes."""
         image = self._image
-        if image is None or self._as_numbers or not image.is_channels_first:
-            return None
-        if self.shape[0] != STACKED or image.scale != BYTES:
+        if image is None or self._as_numbers or self.shape[0] > STACKED or image.scale != BYTES:
             return None
         return np.zeros(self.shape[1:], np.float32), np.full(self.shape[1:], 1 / BYTES, np.float32), 1.0
+
+    @property
+    def are_stacks(self) -> bool:
+        """Whether observations are stacks of 4 frames, (4, H, W)."""
+        return self._image is not None and self._image.is_channels_first and self.shape[0] == STACKED
+
+    def planes(self, observations: torch.Tensor) -> npt.NDArray[Any]:
+        """Return the unscaled values (N, C, H, W) of observations of one image, on a CPU. They may be a view."""
+        assert self._image is not None
+        assert self._image.sides is not None
+        images = observations.numpy().reshape(-1, *self._image.shape)
+        return np.moveaxis(images, [1 + axis for axis in self._image.sides], [-2, -1]).reshape(-1, *self.shape)
 
     def make(self, rows: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Allocate the inputs of `rows` observations, in float32 or bfloat16. The memory is not cleared."""

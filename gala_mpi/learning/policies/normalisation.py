@@ -148,14 +148,13 @@ class Normaliser:
         if self._seen is None:
             return observations
         rows = observations.reshape(-1, self._size)
-        # An outlier may become infinite on its way to the clip.
-        with np.errstate(over="ignore"):
-            numbers = (rows[:, self._columns] - self._seen.mean).astype(np.float32)
-            numbers *= (1 / self._seen.deviation).astype(np.float32)
+        numbers = self._seen.normalise(rows[:, self._columns], FARTHEST)
         if hide_constants:
             numbers[:, self._seen.constant] = 0
+        if numbers.shape == rows.shape:
+            return numbers.reshape(observations.shape)
         result = rows.astype(np.float32)
-        result[:, self._columns] = _clipped(numbers)
+        result[:, self._columns] = numbers
         return result.reshape(observations.shape)
 
     def learning_rewards(self, step: Step, rows: slice = slice(None), counted: Array | None = None) -> Array:
@@ -175,9 +174,9 @@ class Normaliser:
             if fits(step.rewards[step.valid], *self._inherited[:, 0]):
                 self._of_rewards[:] = self._inherited
             self._inherited = None
-        centring.count(step, rows)
+        centring.count(step, over, rows)
         scaled = self.scale(centring.centred(step.rewards, step.terminated, counted), over, rows, counted)
-        if not self._earned.constant[0]:
+        if not self._earned.is_constant(0):
             return scaled
         if self._seen is None:
             return centring.exploring(step.terminated, np.empty(0))
@@ -285,7 +284,7 @@ class NormalisedSimulators(Layer):
             step.final_observations = normaliser.normalise(step.final_observations)
         step.observations = normaliser.observe(step.observations, step.present)
         # Absent agents and broken steps. Other rows that are not valid, as after a lost life, have real rewards.
-        has_gaps = self.agents > 1 or (self._may_restart and not step.valid.all())
+        has_gaps = self.agents > 1 or (self._may_restart and np.count_nonzero(step.valid) < len(step.valid))
         counted = step.valid if has_gaps else None
         step.rewards = normaliser.learning_rewards(step, self.rows(group), counted)
         return step
@@ -457,15 +456,15 @@ class RewardCentring:
         self.lengths = np.zeros(simulators)
         """Steps of each simulator's episode so far."""
 
-    def count(self, step: Step, rows: slice) -> None:
-        """Note a step of these simulators. An episode that ends in a row that is not valid has broken off.
+    def count(self, step: Step, over: Array, rows: slice) -> None:
+        """Note a step of the simulators in `rows`, of which some episodes may be `over`.
 
-        One that is truncated, or outlasts those that have terminated, counts with a length of 0, and so as different.
+        One that ends in a row that is not valid has broken off. One that is truncated, or outlasts those that have
+        terminated, counts with a length of 0, and so as different.
         """
         lengths = self.lengths[rows]
-        over = step.terminated | step.truncated
         lengths += step.valid
-        if over.any():
+        if np.count_nonzero(over):
             if len(ended := np.column_stack((lengths * step.terminated, step.rewards))[over & step.valid]):
                 self._episodes.update(ended)
             lengths[over] = 0
@@ -500,7 +499,8 @@ class RewardCentring:
         else:
             # Without discount or termination, values have no mean.
             value = reward / lost if (lost := 1 - self._gamma + self._gamma * ending) > 0 else 0.0
-            centred = rows[:, 0] - np.where(terminated, value, (1 - self._gamma) * value)
+            shift = (1 - self._gamma) * value
+            centred = rows[:, 0] - (np.where(terminated, value, shift) if np.count_nonzero(terminated) else shift)
         centred[np.abs(centred) < ROUNDING * abs(reward)] = 0
         return centred
 

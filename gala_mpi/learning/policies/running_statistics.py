@@ -64,6 +64,17 @@ class RunningStatistics:
         is_constant: npt.NDArray[np.bool_] = self._squares <= self.count * (ROUNDING * self.mean) ** 2
         return is_constant
 
+    def is_constant(self, column: int) -> bool:
+        """Return one entry of `constant`, in a fraction of its time."""
+        count, mean, squares = self._moments[:, column].tolist()
+        return bool(squares <= count * (ROUNDING * mean) * (ROUNDING * mean))
+
+    def normalise(self, rows: Array, farthest: float) -> Array:
+        """Return (rows - mean) / deviation for rows (N, n), within `farthest` of 0, in float32."""
+        normalised = np.empty(rows.shape, np.float32)
+        _learning.normalise_rows(for_kernels(rows), self.mean, self.deviation, farthest, normalised)
+        return normalised
+
     def update(self, rows: Array) -> None:
         """Take in rows (N, n) of finite values.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
 
 import numpy as np
@@ -16,7 +16,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.devices import OnCpu, OnGpu
+from gala_mpi.learning.rollout.devices import Column, OnCpu, OnGpu, as_column
 from gala_mpi.learning.rollout.engines import Choices, Engine, Fused, Kernels, Recomputation
 from gala_mpi.learning.rollout.steps import (
     LARGEST_BYTES,
@@ -29,6 +29,7 @@ from gala_mpi.learning.rollout.steps import (
 )
 from gala_mpi.timing import Stopwatch
 
+# What the simulators give, in the order of `Transitions`.
 COLUMNS = {"rewards": torch.float32, "terminated": torch.bool, "truncated": torch.bool, "valid": torch.bool}
 # In checkpoints: the buffers of a rollout under way, and its steps so far followed by its `Collector.kind`.
 ROLLOUT = "rollout"
@@ -123,9 +124,10 @@ class Collector:
         example = torch.from_numpy(observations)
         self.passes = make_passes(policy, steps, example, dtype, self._groups, several=several, kernels=kernels)
         self._on_host = {name: torch.zeros(turns, dtype=dtype).numpy() for name, dtype in COLUMNS.items()}
+        self._host_steps = {name: column.reshape(steps, -1) for name, column in self._on_host.items()}
         self._truncated_values = torch.zeros(turns, device=self._device)
         # On a CPU these are the very same memory.
-        self._columns = {name: self._upload(column.reshape(steps, -1)) for name, column in self._on_host.items()}
+        self._columns = {name: self._upload(column) for name, column in self._host_steps.items()}
         if self._device.type == "cpu":
             self._staging: OnCpu | OnGpu = OnCpu(self._chosen)
         else:
@@ -228,7 +230,7 @@ class Collector:
         if reset:
             last = self.transitions(steps - 1, steps)
             last.truncate(self.rereading.estimate_values)
-            self._on_host["truncated"].reshape(self._steps, -1)[steps - 1] = last.truncated[0].cpu().numpy()
+            self._host_steps["truncated"][steps - 1] = last.tensors["truncated"][0].cpu().numpy()
             states[steps] = 0
             begins[steps] = 1
 
@@ -289,8 +291,8 @@ class Collector:
         arrays = self.passes.finish(self._choices)
         lap("forward")
         if self._device.type != "cpu":
-            for name, column in self._on_host.items():
-                self._columns[name].copy_(torch.from_numpy(column.reshape(self._steps, -1)))
+            for name, column in self._host_steps.items():
+                self._columns[name].copy_(torch.from_numpy(column))
         lap("sampling")
         return Rollout(
             evaluate=self._evaluate,
@@ -324,17 +326,21 @@ class Collector:
 
     def transitions(self, begin: int, end: int) -> Transitions:
         """Return views of some steps of the current rollout. That needs `several` or `saves_partial_rollout`."""
-        observations, states, begins = (tensor[begin : end + 1] for tensor in self.rereading.seen)
-        log_probs = self.passes.log_probs(self._choices).view(self._steps, -1)
-        return Transitions(
-            observations,
-            states,
-            begins,
-            self._actions[begin:end],
-            log_probs[begin:end],
-            **{name: self._upload(rows.reshape(self._steps, -1)[begin:end]) for name, rows in self._on_host.items()},
-            truncated_values=self._truncated_values.view(self._steps, -1)[begin:end],
-        )
+        *seen, actions, truncated_values = self._device_steps
+        on_host = [column[begin:end] for column in self._host_steps.values()]
+        columns = [
+            *[column[begin : end + 1] for column in seen],
+            actions[begin:end],
+            as_column(self.passes.log_probs(self._choices)).reshape(self._steps, -1)[begin:end],
+            *(on_host if self._device.type == "cpu" else map(self._upload, on_host)),
+            truncated_values[begin:end],
+        ]
+        return Transitions(*columns)
+
+    @cached_property
+    def _device_steps(self) -> list[Column]:
+        tensors = *self.rereading.seen, self._actions, self._truncated_values.view(self._steps, -1)
+        return [as_column(tensor) for tensor in tensors]
 
     def shuffled(self, count: int) -> torch.Tensor:
         """Return the numbers below `count` in a random order, from the stream that a checkpoint holds."""

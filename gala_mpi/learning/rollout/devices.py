@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 import torch
 
 from gala_mpi.envs.spaces import Array
 
 T = TypeVar("T")
+# An array on a CPU, and a tensor on any other device. On few rows NumPy's operations take a fifth of the time.
+Column: TypeAlias = Any
+
+
+def as_column(tensor: torch.Tensor) -> Column:
+    """View a tensor without a gradient as a `Column`. `torch.as_tensor` is the way back."""
+    return tensor.numpy() if tensor.is_cpu else tensor
 
 
 @functools.cache

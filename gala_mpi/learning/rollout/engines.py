@@ -22,7 +22,10 @@ from gala_mpi import _learning
 from gala_mpi.envs.spaces import Array
 from gala_mpi.errors import ConfigError
 from gala_mpi.gossip.parameters import FlatParameters
+from gala_mpi.learning.pixels.sparse import has_sparse_body, sparse_features
 from gala_mpi.learning.policies.networks import Policy
+from gala_mpi.learning.rollout.devices import Column, as_column
+from gala_mpi.learning.rollout.unrolling import unroll
 
 Scalar = torch.Tensor | float
 Terms = dict[str, Scalar]
@@ -160,7 +163,7 @@ ROWS_AT_ONCE = 256
 class Recomputation(Engine):
     """The general engine, for any policy and at any parameters: it keeps the observations, and passes them again.
 
-    A policy with a core goes through the rollout again step by step, from the state that each episode had when the
+    A policy with a core goes through the rollout again, from the state that each episode had when the
     rollout began. `_states[t]` is what it remembers before the observations of turn t. The pass before writes it, and
     `restart` where an episode begins. No pass reads what it writes itself, so making one twice, as for a CUDA graph,
     does no harm.
@@ -197,6 +200,7 @@ class Recomputation(Engine):
         # A convolution whose weight has channels last would reorder its inputs in each pass, forward and backward.
         first = next(iter(policy.body), None)
         self._channels_last = isinstance(first, torch.nn.Conv2d) and not first.weight.is_contiguous()
+        self._may_skip = self._device.type == "cpu" and has_sparse_body(policy) and not autograd_requested()
         turns = (steps + 1) * groups
         rows = count // groups
         # torch chooses no rows of these. The policy makes float32 of them in any case.
@@ -225,6 +229,8 @@ class Recomputation(Engine):
 
     def _features(self, observations: torch.Tensor) -> torch.Tensor:
         observations = self._policy.without_masks(observations)
+        if self._may_skip and (sparse := sparse_features(self._policy, observations)) is not None:
+            return sparse
         if self._channels_last:
             inputs = self._policy.inputs.make(len(observations), torch.float32, self._device)
             self._policy.inputs.write(observations.contiguous(), inputs)
@@ -294,30 +300,23 @@ class Recomputation(Engine):
             begins: Where episodes begin.
             rows: Indices (...) among the S * N. With a core, each column of (L, n) is consecutive steps.
         """
-        chosen = observations.flatten(0, 1)[rows.flatten()]
-        features = self._features(chosen).view(*rows.shape, -1)
-        if self._policy.core is not None:
-            features = self._remembered(features, states.flatten(0, 1)[rows[0]], begins.flatten(0, 1)[rows])
-        outputs, values = self._policy.judge(features.flatten(0, -2))
+        chosen = observations.flatten(0, 1).index_select(0, rows.flatten())
+        features = self._features(chosen)
+        if core := self._policy.core:
+            first_states = states.flatten(0, 1)[rows[0]]
+            sequences = features.view(*rows.shape, -1)
+            features = unroll(core, sequences, first_states, begins.flatten(0, 1)[rows]).flatten(0, 1)
+        outputs, values = self._policy.judge(features)
         return self._policy.allowed(outputs, chosen).view(*rows.shape, -1), values.view(rows.shape)
 
-    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
-        """Return the values (S, N) of all rows of tensors like `seen`. A core is unrolled from the first state."""
-        parts = torch.split(observations.flatten(0, 1), ROWS_AT_ONCE)
+    @torch.no_grad()
+    def estimate_values(self, observations: Column, states: Column, begins: Column) -> Column:
+        """Return the values (S, N) of all rows of columns like `seen`. A core is unrolled from the first state."""
+        parts = torch.split(torch.as_tensor(observations).flatten(0, 1), ROWS_AT_ONCE)
         features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
-        if self._policy.core is not None:
-            features = self._remembered(features, states[0], begins)
-        return self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2])
-
-    def _remembered(self, features: torch.Tensor, state: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
-        """Pass the features (T, n, F) of some simulators through the core, step by step."""
-        outputs = []
-        for t, step in enumerate(features):
-            if t:
-                state = state * (1 - begins[t])
-            step, state = self._policy.remember(step, state)
-            outputs.append(step)
-        return torch.stack(outputs)
+        if core := self._policy.core:
+            features = unroll(core, features, torch.as_tensor(states[0]), torch.as_tensor(begins))
+        return as_column(self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2]))
 
 
 TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
@@ -348,11 +347,11 @@ class Kernels:
         self.network = flat.data.numpy(), table, relu, np.array(choices, np.int64), log_std, policy.distribution.floor
         self._grad = flat.grad.numpy()
 
-    def values(self, inputs: torch.Tensor) -> torch.Tensor:
+    def values(self, inputs: Array) -> Array:
         """Return the values (...) of float32 inputs (..., features)."""
         values = np.empty(inputs.shape[:-1], np.float32)
-        _learning.dense_values(self.network, inputs.contiguous().numpy(), values)
-        return torch.from_numpy(values)
+        _learning.dense_values(self.network, np.ascontiguousarray(inputs), values)
+        return values
 
     def gradient(self, minibatch: Minibatch) -> Terms:
         """Overwrite the flat gradient with that of the minibatch, and return the TERMS."""
@@ -396,7 +395,7 @@ class Fused(Recomputation):
         """Return the log-probabilities that the kernel has written."""
         return choices.log_probs
 
-    def estimate_values(self, observations: torch.Tensor, states: torch.Tensor, begins: torch.Tensor) -> torch.Tensor:
+    def estimate_values(self, observations: Column, states: Column, begins: Column) -> Column:
         """Return the values (S, N) of inputs like those of `seen`."""
         return self.kernels.values(observations)
 
@@ -412,7 +411,7 @@ class Fused(Recomputation):
 
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:
         """Return the values of the observations (n, ...)."""
-        return self.kernels.values(self._policy.inputs.of(observations))
+        return torch.from_numpy(self.kernels.values(self._policy.inputs.of(observations).numpy()))
 
     @torch.no_grad()
     def dead_units(self) -> torch.Tensor:

@@ -11,8 +11,10 @@ from functools import cached_property
 
 import torch
 
+from gala_mpi.control.arrays import library
 from gala_mpi.envs.simulators import Episode
 from gala_mpi.envs.spaces import Array
+from gala_mpi.learning.rollout.devices import Column, as_column
 from gala_mpi.learning.rollout.engines import Engine
 
 
@@ -63,39 +65,47 @@ class Rollout:
 
 @dataclass(frozen=True)
 class Transitions:
-    """S consecutive steps of N simulators, which may span rollouts. Tensors are (S, N, ...), named as in `Rollout`.
+    """S consecutive steps of N simulators, which may span rollouts. Columns are (S, N, ...), named as in `Rollout`.
 
     The first three also have the step after the last: what the policy saw, its recurrent state before that, and whether
     an episode began there. `log_probs` are those of the policy that acted.
     """
 
-    observations: torch.Tensor
-    states: torch.Tensor
-    begins: torch.Tensor
-    actions: torch.Tensor
-    log_probs: torch.Tensor
-    rewards: torch.Tensor
-    terminated: torch.Tensor
-    truncated: torch.Tensor
-    valid: torch.Tensor
-    truncated_values: torch.Tensor
+    observations: Column
+    states: Column
+    begins: Column
+    actions: Column
+    log_probs: Column
+    rewards: Column
+    terminated: Column
+    truncated: Column
+    valid: Column
+    truncated_values: Column
 
-    @torch.no_grad()
-    def truncate(self, estimate_values: Callable[[torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]) -> None:
+    @property
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Views of the columns as tensors, by name."""
+        return {name: torch.as_tensor(column) for name, column in vars(self).items()}
+
+    @classmethod
+    def from_tensors(cls, tensors: Tensors) -> Transitions:
+        """Invert `tensors`."""
+        return cls(**{name: as_column(tensor) for name, tensor in tensors.items()})
+
+    def truncate(self, estimate_values: Callable[[Column, Column, Column], Column]) -> None:
         """End all episodes with the last step, in place, as the simulators are reset."""
         continuing = ~(self.terminated[-1] | self.truncated[-1])
         values = estimate_values(self.observations[-1:], self.states[-1:], self.begins[-1:])[0]
-        self.truncated_values[-1] = torch.where(continuing, values, self.truncated_values[-1])
+        self.truncated_values[-1] = library(values).where(continuing, values, self.truncated_values[-1])
         self.truncated[-1] |= continuing
 
     def after(self, older: Transitions | None, steps: int) -> Transitions:
         """Return a copy that is preceded by the last of the `older` steps, up to `steps` in all."""
-        if older is None:
-            return Transitions(*(tensor.clone() for tensor in vars(self).values()))
-        end = len(older.rewards)
+        end = len(older.rewards) if older else 0
         tail = slice(max(end + len(self.rewards) - steps, 0), end)
-        pairs = zip(vars(older).values(), vars(self).values(), strict=True)
-        return Transitions(*(torch.cat((old[tail], new)) for old, new in pairs))
+        concatenate = library(self.rewards).concatenate
+        pairs = zip(vars(older or self).values(), vars(self).values(), strict=True)
+        return Transitions(*[concatenate((old[tail], new)) for old, new in pairs])
 
 
 # Of one rank's rollout. A checkpoint may hold two: the one under way, and the window of interleaved PPO.

@@ -42,7 +42,7 @@ def test_a_policy_that_stands_still_finds_its_own_probabilities_and_returns_in_t
     assert [float(rank.update().clip_fraction) for _ in range(4)] == [0] * 4
     rollout = rank.learner.collect(0.0, measure=False)
     expected = compute_returns(rollout, CONFIG.gamma, CONFIG.gae_lambda, rollout.engine.taken()[1])
-    torch.testing.assert_close(rank.learner._epoch.returns, expected)
+    torch.testing.assert_close(rank.learner._epoch.returns, expected.numpy())
     rows = torch.cat([torch.as_tensor(part).flatten() for part in rank.learner._draw_minibatches()])
     assert sorted(rows.tolist()) == list(range(expected.numel()))
 

@@ -18,6 +18,7 @@ from gala_mpi.learning.pixels import sparse
 from gala_mpi.learning.pixels.frames import normalise_frames
 from gala_mpi.learning.pixels.tape import Tape
 from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.learning.rollout.engines import Recomputation
 from gala_mpi.settings import PolicyConfig
 
 
@@ -171,6 +172,27 @@ def test_values_that_are_not_finite_show_as_in_autograd_and_leave_no_trace(value
     (value * loss(*tape.replay())).backward()
     assert not any(parameter.grad.isfinite().all() for parameter in policy.parameters())
     assert all(map(torch.equal, run(tape, flat, shown), before))
+
+
+@pytest.mark.parametrize(("shape", "share"), [((44, 48, 3), 0.0003), ((1, 44, 44), 0.001), ((44, 44, 3), 1.0)])
+def test_a_minibatch_of_similar_images_takes_this_path_and_gives_what_autograd_does(shape, share):
+    seen = Observations.of(gymnasium.spaces.Box(0, 255, shape, np.uint8))
+    generator, rng = torch.Generator().manual_seed(1), np.random.default_rng(1)
+    policy = make_policy(PolicyConfig(), seen, Actions.of(gymnasium.spaces.Discrete(3)), generator)
+    flat = FlatParameters(policy)
+    flat.data.add_(torch.randn(flat.size, generator=generator), alpha=0.01)
+    specks = rng.random((32, *shape)) < share
+    images = np.where(specks, rng.integers(0, 256, specks.shape), rng.integers(0, 256, shape)).astype(np.uint8)
+    images, rows = torch.from_numpy(images), torch.randperm(32, generator=generator)
+    assert (sparse.sparse_features(policy, images) is None) == (share == 1)
+    engine = Recomputation(policy, 1, 32, shape, torch.uint8)
+    results = []
+    for outputs in (engine.evaluate(images[None], *engine.seen[1:], rows), policy(images[rows])):
+        flat.grad.zero_()
+        loss(*outputs).backward()
+        results.append((torch.column_stack(outputs), flat.grad.clone()))
+    for found, expected in zip(*results, strict=True):
+        assert_close(found, expected.double())
 
 
 def test_other_networks_are_left_to_torch():

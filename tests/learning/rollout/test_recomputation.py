@@ -57,6 +57,8 @@ def test_a_core_remembers_its_game_and_no_other(kind: str) -> None:
     flat = FlatParameters(policy)
     passes = Recomputation(policy, STEPS, COUNT, (5,), torch.float32)
     generator = torch.Generator().manual_seed(2)
+    # With biases of zero, a step without inputs would clear a state too easily.
+    flat.data.add_(torch.randn(flat.size, generator=torch.Generator().manual_seed(3)), alpha=0.3)
     state = torch.zeros(COUNT, policy.state_size)
     shown = torch.randn(STEPS + 1, COUNT, 5, generator=generator)
     for rollout in range(2):

@@ -237,4 +237,4 @@ def test_real_actions_are_taken_clipped_and_learned_from_as_they_were_chosen() -
     assert means.shape == (3, 1)
     # Densities at the torques that were chosen: of a deviation of e^2, and means near zero.
     expected = torch.distributions.Normal(0.0, np.exp(2.0)).log_prob(chosen[..., 0])
-    torch.testing.assert_close(collects.transitions(0, 40).log_probs, expected, rtol=0, atol=0.05)
+    torch.testing.assert_close(collects.transitions(0, 40).tensors["log_probs"], expected, rtol=0, atol=0.05)
