@@ -66,7 +66,7 @@ def has_sparse_body(policy: Policy) -> bool:
     return plain and ordered and (_geometry(convolutions), len(policy.body[-2].get_parameter("weight"))) in BODIES
 
 
-def _cost_of_changes(changed: npt.NDArray[np.bool_]) -> float:
+def _cost_of_changes(changed: Any) -> float:
     """Estimate the share of torch's time that it takes to follow the pixels (n, H, W) that have changed."""
     down, across = (side // TILE for side in changed.shape[1:])
     changed = changed[:, : down * TILE, : across * TILE]
