@@ -17,6 +17,7 @@ import functools
 import hashlib
 import inspect
 import itertools
+import logging
 import math
 import sys
 import textwrap
@@ -48,6 +49,7 @@ ALLOWED_BASELINES = f"{RANDOM}, {ZERO}, a constant action such as 50 or 0.5,-1, 
 # They end cycles, and bound the work for an object that holds a whole model.
 DEEPEST_GAIN = 6
 MOST_PARTS = 10_000
+log = logging.getLogger(__name__)
 
 
 class BatchController(ABC):
@@ -399,8 +401,15 @@ def edited_parts(stored: Mapping[str, str], name: str) -> list[str]:
     """Name the parts of the base controller `name` that differ from the `stored` digests.
 
     A part that only one side has is no sign of an edit: code may lack its source, or move from a script into a module.
+    If the two have no part in common, a warning says that nothing was checked.
     """
     digests = digest_controller(name) if stored else {}
+    if stored and stored.keys().isdisjoint(digests):
+        log.warning(
+            "--base-controller %s cannot be checked for edits: the run's record of it is from gala-mpi 0.4.0 "
+            "or of other code; make sure that it is the controller that the run has trained with",
+            name,
+        )
     return [part for part, digest in digests.items() if stored.get(part, digest) != digest]
 
 

@@ -3,7 +3,7 @@
 Each instance gets its own set of the user's modules. They are not imported again: a lambda, a tuned object or a
 notebook has no file to import, and a module's top level may register an environment or design a gain for minutes. A
 new module starts empty instead, and takes a deep copy of each variable of the imported one when its code first reads
-that. Libraries are shared.
+that, or of all of them when it asks for the whole namespace. Libraries are shared.
 """
 
 from __future__ import annotations
@@ -11,27 +11,31 @@ from __future__ import annotations
 import builtins
 import contextlib
 import copy
+import functools
 import gc
 import logging
 import random
-import site
 import sys
 import sysconfig
 from abc import ABCMeta
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
 from types import CellType, FrameType, FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import gymnasium
 import numpy as np
 
-LIBRARY_FOLDERS = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
+PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
 # These load compiled code, whose static variables no copy can reach.
 FOREIGN_FUNCTION_MODULES = frozenset({"ctypes", "_ctypes", "cffi", "_cffi_backend"})
 # A variable that holds one of these is no state of the controller. A copy of the environment would stand still, and
 # copies of a generator would repeat each other.
 SHARED_TYPES = (gymnasium.Env, gymnasium.Space, np.random.Generator, np.random.RandomState, random.Random)
+C_METHODS = (type(int.__new__), type(int.__add__), type(int.bit_length))
 # A class must have these when it is made.
 CLASS_BASICS = ("__module__", "__slots__", "__orig_bases__")
 
@@ -44,9 +48,20 @@ def is_users_module(namespace: Mapping[str, Any], package: str) -> bool:
     if top_level in ("__main__", package):
         return True
     if file := namespace.get("__file__"):
-        return not file.startswith(LIBRARY_FOLDERS)
+        return not _is_installed(file, top_level)
     # Code that was given to `exec`, or a folder of modules. A built-in module has a spec and no path.
     return namespace.get("__spec__") is None or "__path__" in namespace
+
+
+@functools.cache
+def _is_installed(file: str, top_level: str) -> bool:
+    """Return whether a file of the package `top_level` is a library's, of this interpreter or of any other."""
+    path = Path(file)
+    if path.is_relative_to(STANDARD_LIBRARY) or not PACKAGE_FOLDERS.isdisjoint(path.parts):
+        return True
+    # `pip install --target` fills a folder of any name.
+    roots = [part.parent for part in (path, *path.parents) if part.stem == top_level]
+    return any(any(root.glob(f"{top_level}-*.dist-info")) for root in roots)
 
 
 class Isolation:
@@ -67,7 +82,7 @@ class Isolation:
         self._memo: dict[int, Any] = {}
         # The values keep their ids from being used again.
         self._visited: dict[int, Any] = {}
-        self._modules: dict[int, ModuleType] = {}
+        self._modules: dict[int, _ModuleCopy] = {}
         self._unfilled: list[FunctionType | type] = []
 
     def __deepcopy__(self, memo: object) -> Isolation:
@@ -98,7 +113,7 @@ class Isolation:
 
     def inspect(self, instance: Any) -> None:
         """Look for compiled code that the instance has loaded by itself, into an attribute or a global."""
-        variables = [value for module in self._modules.values() for value in vars(module).values()]
+        variables = [value for module in self._modules.values() for value in _namespace(module).values()]
         for value in _reachable([instance, *variables], {}):
             self._note_compiled_code(value)
 
@@ -125,27 +140,24 @@ class Isolation:
         if id(code) in self._memo:
             return self._memo[id(code)]
         if isinstance(code, ModuleType):
-            is_copied = type(code) is ModuleType and self._is_own_python(vars(code))
-            self._memo[id(code)] = self._module(vars(code)) if is_copied else code
+            is_copied = type(code) in (ModuleType, _ModuleCopy) and self._is_own_python(_namespace(code))
+            self._memo[id(code)] = self._module(_namespace(code)) if is_copied else code
         # A library's closure may be a decorator around the user's function, or a controller that it has made.
         elif self._is_own_function(code) or (isinstance(code, FunctionType) and is_variable and code.__closure__):
             self._copy_function(code)
-        elif type(code) in (type, ABCMeta) and self._is_own_class(code):
+        elif _is_copyable_class(code) and self._is_own_class(code):
             self._copy_class(code)
         return self._memo.get(id(code), code)
 
     def _module(self, namespace: dict[str, Any]) -> ModuleType:
         if id(namespace) not in self._modules:
-            module = self._modules[id(namespace)] = ModuleType(str(namespace.get("__name__")))
-            vars(module).update({name: value for name, value in namespace.items() if name[:2] == name[-2:] == "__"})
-            unread = _UnreadGlobals(self, namespace, vars(module))
-            vars(module).update(__builtins__=unread, __getattr__=unread.attribute)
+            self._modules[id(namespace)] = _ModuleCopy(self, namespace)
         return self._modules[id(namespace)]
 
     def _copy_function(self, function: FunctionType) -> None:
         namespace = function.__globals__
         if self._is_own_function(function):
-            namespace = vars(self._module(namespace))
+            namespace = _namespace(self._module(namespace))
         # Functions that share a variable, such as a controller and its `reset`, share its new cell.
         cells = tuple(
             self._memo.setdefault(id(cell), CellType(*_contents(cell))) for cell in function.__closure__ or ()
@@ -188,10 +200,11 @@ class Isolation:
 
     def _note_compiled_code(self, value: Any) -> None:
         is_module = isinstance(value, ModuleType)
-        namespace = vars(value) if is_module else _home(value if callable(value) else type(value))
+        namespace = _namespace(value) if is_module else _home(value if callable(value) else type(value))
         if namespace is not None:
             loads_code = str(namespace.get("__name__")).partition(".")[0] in FOREIGN_FUNCTION_MODULES
-            is_own_extension = _is_compiled(namespace) and is_users_module(namespace, self._package)
+            is_compiled = _is_compiled(namespace) or _is_c_type(value)
+            is_own_extension = is_compiled and is_users_module(namespace, self._package)
             self.may_share_state |= loads_code or is_own_extension
 
     def _is_own_python(self, namespace: Mapping[str, Any] | None) -> bool:
@@ -204,30 +217,63 @@ class Isolation:
         return self._is_own_python(_home(value)) or any(map(self._is_own_function, vars(value).values()))
 
 
+class _ModuleCopy(ModuleType):
+    """An instance's copy of a module. `vars` and `dir` see all its variables, read or not."""
+
+    def __init__(self, isolation: Isolation, original: dict[str, Any]) -> None:
+        super().__init__(str(original.get("__name__")))
+        own = _namespace(self)
+        own.update({name: value for name, value in original.items() if name[:2] == name[-2:] == "__"})
+        unread = _UnreadGlobals(isolation, original, own)
+        own.update(__builtins__=unread, __getattr__=unread.attribute)
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        unread: _UnreadGlobals = _namespace(self)["__builtins__"]
+        return unread.read_all()
+
+
 class _UnreadGlobals(dict[str, Any]):
     """The `__builtins__` of a module's copy, where Python looks for each global that the copy does not have yet."""
 
     def __init__(self, isolation: Isolation, original: dict[str, Any], own: dict[str, Any]) -> None:
         # The original may itself be a copy, with variables that it has not read yet.
         inherited = original.get("__builtins__")
-        self._inherited = inherited if isinstance(inherited, _UnreadGlobals) else vars(builtins)
-        super().__init__({name: value for name, value in self._inherited.items() if name not in original})
-        self["__import__"] = lambda *arguments: isolation.copy_variable(builtins.__import__(*arguments))
+        self._unread: ChainMap[str, Any] = ChainMap(original)
+        if isinstance(inherited, _UnreadGlobals):
+            self._unread.maps.append(inherited._unread)
+        replaced = {
+            "__import__": lambda *arguments: isolation.copy_variable(builtins.__import__(*arguments)),
+            "globals": self.read_all,
+        }
+        super().__init__(
+            {name: value for name, value in (vars(builtins) | replaced).items() if name not in self._unread}
+        )
         self._isolation = isolation
-        self._original = original
         self._own = own
 
     def __missing__(self, name: str) -> Any:
-        value = self._original[name] if name in self._original else self._inherited[name]
-        self._own[name] = self._isolation.copy_variable(value)
+        self._own[name] = self._isolation.copy_variable(self._unread[name])
         return self._own[name]
 
     def attribute(self, name: str) -> Any:
         """Read a variable as `module.name` does."""
-        with contextlib.suppress(KeyError):
-            if name not in self:
-                return self[name]
-        raise AttributeError(f"module {self._own['__name__']!r} has no attribute {name!r}")
+        if name not in self._unread:
+            raise AttributeError(f"module {self._own['__name__']!r} has no attribute {name!r}")
+        return self[name]
+
+    def read_all(self) -> dict[str, Any]:
+        """Copy each variable that has not been read yet, and return the whole namespace, as `globals()` does."""
+        for name in self._unread.keys() - self._own.keys():
+            self.__missing__(name)
+        self._unread = ChainMap()
+        return self._own
+
+
+def _namespace(module: ModuleType) -> dict[str, Any]:
+    """Return the globals of a module, and leave unread what a copy has not read."""
+    namespace: dict[str, Any] = vars(ModuleType)["__dict__"].__get__(module)
+    return namespace
 
 
 def _reachable(values: list[Any], visited: dict[int, Any]) -> Iterator[Any]:
@@ -254,6 +300,19 @@ def _home(code: Any) -> dict[str, Any] | None:
 
 def _is_compiled(namespace: Mapping[str, Any]) -> bool:
     return str(namespace.get("__file__")).endswith(tuple(EXTENSION_SUFFIXES))
+
+
+def _is_c_type(value: Any) -> bool:
+    """Return whether this is a class with methods in compiled code. It may name a module of Python as its own."""
+    if not isinstance(value, type):
+        return False
+    methods = [member for member in vars(value).values() if isinstance(member, C_METHODS)]
+    return any(getattr(method, "__objclass__", getattr(method, "__self__", None)) is value for method in methods)
+
+
+def _is_copyable_class(value: Any) -> bool:
+    # The copy of an exception would not catch what shared code raises.
+    return type(value) in (type, ABCMeta) and not _is_c_type(value) and not issubclass(value, BaseException)
 
 
 def _contents(cell: CellType) -> list[Any]:

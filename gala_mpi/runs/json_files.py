@@ -123,7 +123,8 @@ class _Digests(msgspec.Struct):
     digests: dict[str, str]
 
 
-_CONTROLLER = JsonFile(CONTROLLER_FILE, _Digests, format=1, largest_bytes=2**24)
+# Format 1 has digests of functions and format 2 of files, so the two have no name of a part in common.
+_CONTROLLER = JsonFile(CONTROLLER_FILE, _Digests, format=2, largest_bytes=2**24)
 
 
 def read_digests(run: Path) -> dict[str, str]:

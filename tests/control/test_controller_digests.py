@@ -158,12 +158,19 @@ def test_of_a_script_only_what_the_controller_uses_counts(tmp_path, monkeypatch,
         with_script(SCRIPT.replace(old, new), lambda name: check_unedited(tmp_path, name))
 
 
-def test_digests_of_the_earlier_kind_refuse_nothing(edit, tmp_path):
-    write_digests(tmp_path, dict.fromkeys(["the controller", "self.ki", "__call__()", "LIMIT"], "0123456789abcdef"))
-    assert check_unedited(tmp_path, "edited_law:PI") == digest_controller("edited_law:PI")
+@pytest.mark.parametrize("folder", ["lib/site-packages", "dist-packages", "target"])
+def test_an_upgrade_of_a_library_is_no_edit_wherever_it_is_installed(edit, tmp_path, monkeypatch, folder):
+    (tmp_path / "target/far_library-1.0.dist-info").mkdir(parents=True)
+    (tmp_path / folder / "far_library").mkdir(parents=True)
+    (tmp_path / folder / "far_library/__init__.py").write_text("VERSION = 1")
+    monkeypatch.syspath_prepend(tmp_path / folder)
+    edit("import edited_gains", "import edited_gains, far_library")
+    files = {part for part in digest_controller("edited_law:PI") if part.endswith(".py")}
+    del sys.modules["far_library"]
+    assert files == {"edited_law.py", "edited_gains.py"}
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 2, "digests": {}}'])
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 1}', '{"format": 3, "digests": {}}'])
 def test_a_damaged_or_newer_record_is_one_line(edit, tmp_path, text):
     (tmp_path / CONTROLLER_FILE).write_text(text)
     with pytest.raises(UsageError, match=rf"{CONTROLLER_FILE} cannot be read[^\n]+\Z"):

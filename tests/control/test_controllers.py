@@ -4,6 +4,7 @@ import random
 import sys
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +17,7 @@ from gymnasium import spaces
 from gymnasium.utils.env_checker import data_equivalence
 
 from gala_mpi.control.controllers import Controllers
+from gala_mpi.control.isolation import Isolation
 from gala_mpi.envs.spaces import Actions, Observations, masked_space
 from gala_mpi.errors import ConfigError
 from gala_mpi.user_code import provide, withdraw
@@ -123,6 +125,18 @@ def with_number(observation):
     return total
 
 
+def with_namespace(observation):
+    globals()["TERMS"].append(observation[0])
+    return sum(TERMS)
+
+
+def with_new_global(observation):
+    assert "total" in globals()
+    if "started" not in globals():
+        globals().update(started=True, total=0)
+    return with_number(observation)
+
+
 def with_default(observation, terms=[]):  # noqa: B006
     terms.append(observation[0])
     return sum(terms)
@@ -180,6 +194,8 @@ STATEFUL = {
     "closure with an object": with_object(),
     "global list": with_global,
     "global number": with_number,
+    "global by its name": with_namespace,
+    "new global": with_new_global,
     "default": with_default,
     "class attribute": WithAttribute,
     "class attribute of an object": WithAttribute(),
@@ -216,6 +232,10 @@ def by_two_names(observation):
         terms = TERMS
     Local.terms.append(abs(observation[0]))
     return sum(summing_helper.TERMS)
+def by_namespace(observation):
+    assert "total" in dir(summing_helper)
+    vars(summing_helper)["TERMS"].append(observation[0])
+    return sum(TERMS)
 def by_late_import(observation):
     from summing_helper import TERMS
     TERMS.append(observation[0])
@@ -225,7 +245,7 @@ def by_late_import(observation):
     monkeypatch.syspath_prepend(tmp_path)
     for name, text in sources.items():
         (tmp_path / f"{name}.py").write_text(text)
-    for name in ("by_attribute", "by_two_names", "by_late_import"):
+    for name in ("by_attribute", "by_two_names", "by_namespace", "by_late_import"):
         controllers = Controllers("baseline", f"summing_law:{name}", Observations.of(LINE), Actions.of(LINE), count=4)
         controllers.act(ONES * [[-1], [2], [3], [4]])
         controllers.forget(np.array([False, False, True, False]))
@@ -233,8 +253,14 @@ def by_late_import(observation):
     assert capsys.readouterr().out == "imported\n" and not sys.modules["summing_helper"].TERMS
 
 
-def test_a_controller_may_hold_another_isolated_one():
-    inner = made(with_number, count=1)
+def test_a_type_in_c_is_left_whole_though_it_names_the_users_package():
+    isolation = Isolation("collections")
+    assert isolation.load(lambda: deque([1, 2], maxlen=1).pop())() == 2 and isolation.may_share_state
+
+
+@pytest.mark.parametrize("code", [with_number, with_namespace])
+def test_a_controller_may_hold_another_isolated_one(code):
+    inner = made(code, count=1)
     controllers = made(lambda observation: inner.act(observation[None])[0])
     controllers.act(ONES * [[1], [2], [3], [4]])
     assert controllers.act(ONES).ravel().tolist() == [2, 3, 4, 5]

@@ -11,6 +11,7 @@ from warm import analyse
 import gala_mpi
 
 CODE = {"limited": {}, "corrected": {"base_controller": "fill:proportional"}}
+UNCHECKED = "cannot be checked for edits"
 runs_its_fmu = pytest.mark.skipif(platform.machine() != "x86_64", reason="the stored FMU has a binary for x86-64 only")
 
 
@@ -27,6 +28,11 @@ def test_the_policy_acts_as_under_its_release(name, plant):
     policy = gala_mpi.load_policy(name, 0, **CODE[name])
     with np.load(plant.with_suffix(".npz")) as then:
         np.testing.assert_allclose(along_episode(policy, then["observations"]), then[name], atol=1e-4)
+
+
+def test_its_base_controller_is_said_to_be_unchecked(plant, caplog):
+    gala_mpi.load_policy("corrected", 0, **CODE["corrected"])
+    assert caplog.text.count(UNCHECKED) == 1
 
 
 @pytest.mark.extended
@@ -48,3 +54,4 @@ def test_it_resumes_on_its_unchanged_task(name, steps, plant, one_mpi):
     done = one_mpi.run(1, "-m", "gala_mpi", "train", *options, cwd=plant)
     assert done.returncode == 0, done.stderr
     assert newest(plant / name).facts.agent_steps == steps
+    assert done.stderr.count(UNCHECKED) == (name == "corrected")
