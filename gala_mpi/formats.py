@@ -78,14 +78,15 @@ class JsonFile(Generic[T]):
 
         Raises OSError, NewerFormatError, and ValueError if the file is damaged.
         """
-        try:
-            document = parse_object(read_file(folder / self.name, self.largest_bytes))
-        except FileNotFoundError:
-            return None
-        check_format(document.setdefault("format", 1), self.format)
-        if run_id is not None and convert(document, _OfRun).run_id != run_id:
+        document = self._document(folder)
+        if document is None or (run_id is not None and convert(document, _OfRun).run_id != run_id):
             return None
         return convert(document, self.schema)
+
+    def stored_format(self, folder: Path) -> int | None:
+        """Return the version that the file has, or None if it is missing. Raises as `read` does."""
+        document = self._document(folder)
+        return None if document is None else int(document["format"])
 
     def read_if_intact(self, folder: Path, run_id: str | None = None) -> T | None:
         """Read the file as `read` does, but take a damaged one for missing. Raises OSError and NewerFormatError."""
@@ -106,6 +107,14 @@ class JsonFile(Generic[T]):
     def write(self, folder: Path, content: T, run_id: str | None = None) -> None:
         """Replace the file atomically. Raises OSError."""
         write_file(folder / self.name, self.encode(content, run_id))
+
+    def _document(self, folder: Path) -> dict[str, Any] | None:
+        try:
+            document = parse_object(read_file(folder / self.name, self.largest_bytes))
+        except FileNotFoundError:
+            return None
+        check_format(document.setdefault("format", 1), self.format)
+        return document
 
 
 # Where a formula can begin: at the start of a cell, and after what a spreadsheet of another locale splits cells at.

@@ -7,13 +7,16 @@ from pathlib import Path
 
 from gala_mpi import output
 from gala_mpi.errors import EXIT_OK, ConfigError, at_home, reaching
+from gala_mpi.plants.plant import PLANTS, plant_kind
 from gala_mpi.settings.schema import Positional
 
-HELP = """Print a commented draft of a task file: gala-mpi inspect plant.fmu > task.toml
+KNOWN_KINDS = ", ".join(PLANTS)
+HELP = f"""Print a commented draft of a task file: gala-mpi inspect plant.fmu > task.toml
 
 The draft has the plant's own names, units, limits and parameters. None of the
 plant's code runs. Fill in the lines marked TODO, and train with --env task.toml.
-The draft names the plant by the path given here, so save it in the current folder."""
+The draft names the plant by the path given here, so save it in the current folder.
+The kinds of plant are: {KNOWN_KINDS}."""
 
 
 @dataclass(frozen=True)
@@ -21,7 +24,7 @@ class InspectOptions:
     """The plant to describe."""
 
     plant: Positional[Path]
-    """An .fmu file, or the folder of an OpenFOAM case that has a mesh."""
+    """Its file or folder, such as an .fmu file or an OpenFOAM case that has a mesh."""
 
 
 def run(options: InspectOptions) -> int:
@@ -32,8 +35,6 @@ def run(options: InspectOptions) -> int:
 
 def draft_task(plant: Path) -> str:
     """Return the draft of a task file for the plant at this path. Raises UsageError."""
-    from gala_mpi.plants.plant import PLANTS, plant_kind
-
     path = at_home("PLANT", plant)
     with reaching("PLANT", path):
         path.stat()
@@ -44,4 +45,4 @@ def draft_task(plant: Path) -> str:
             raise ConfigError.because("PLANT", str(error)) from error
         if draft is not None:
             return draft
-    raise ConfigError("PLANT", str(plant), "an .fmu file, or the folder of an OpenFOAM case")
+    raise ConfigError("PLANT", str(plant), f"a plant of a known kind ({KNOWN_KINDS}), such as an .fmu file")

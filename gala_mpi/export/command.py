@@ -8,7 +8,6 @@ To add a format, write a function from an `Export` to `ExportedFiles`, and list 
 
 from __future__ import annotations
 
-import json
 import math
 import pkgutil
 from collections.abc import Sequence
@@ -23,13 +22,11 @@ from gala_mpi.errors import EXIT_OK, ConfigError, at_home
 from gala_mpi.evaluation.options import ANONYMOUS, RUN, RunOptions, configuration
 from gala_mpi.evaluation.parameters import AUTO, MEMBERS, find, refuse_unfit
 from gala_mpi.export.destination import NAME, Export, ExportedFiles, check_destinations, write_exports
-from gala_mpi.runs.json_files import SIGNALS_FILE, read_signals, read_space_description
+from gala_mpi.runs.json_files import read_signals, read_space_description, signals_lack_ramps
 from gala_mpi.runs.run_folder import trained_config
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.settings.schema import above_zero
 from gala_mpi.signals import Signals
-
-HELP = "Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx"
 
 
 @dataclass(frozen=True)
@@ -37,6 +34,7 @@ class Format:
     """A format of export.
 
     Attributes:
+        title: What it is called in the help.
         maker: Its function from an `Export` to `ExportedFiles`, as module:name below this package. It is imported
             late, since torch takes seconds to import.
         companions: The endings of its further files, which follow the stem of the first.
@@ -44,6 +42,7 @@ class Format:
             be applied around it.
     """
 
+    title: str
     maker: str
     companions: tuple[str, ...] = ()
     is_sampled: bool = False
@@ -54,12 +53,18 @@ class Format:
 
 
 FORMATS = {
-    ".onnx": Format("program:make_onnx"),
-    ".pt2": Format("program:make_pt2"),
-    ".c": Format("c_source:make_c_files", companions=(".h", "_module.f90")),
-    ".fmu": Format("fmi:make_fmu", is_sampled=True),
-    ".mo": Format("modelica:make_block", is_sampled=True),
+    ".onnx": Format("ONNX", "program:make_onnx"),
+    ".pt2": Format("torch.export", "program:make_pt2"),
+    ".c": Format("C with a header and a Fortran module", "c_source:make_c_files", companions=(".h", "_module.f90")),
+    ".fmu": Format("an FMU", "fmi:make_fmu", is_sampled=True),
+    ".mo": Format("a Modelica block", "modelica:make_block", is_sampled=True),
 }
+_SUFFIXES = "\n".join(f"    {suffix:6} {form.title}" for suffix, form in FORMATS.items())
+HELP = f"""Write a run's policy for programs without this package: gala-mpi export runs/pong --out policy.onnx
+
+The suffix of --out chooses the format:
+
+{_SUFFIXES}"""
 
 
 @dataclass(frozen=True)
@@ -70,8 +75,7 @@ class ExportOptions(RunOptions):
     """auto: the run's policy, which is the mean of all ranks, or the best checkpoint if the evidence favours it. It is
     refused if it is untrained, or known to be worse than no control. Else mean, best, or the number of a rank."""
     out: Path = Path("policy.onnx")
-    """The file: .onnx for ONNX, .pt2 for torch.export, .c for C source with a header and a Fortran module, .fmu
-    for an FMU, .mo for a Modelica block."""
+    """The file, whose suffix chooses the format."""
     prefix: str = "policy"
     """C and Fortran: what all names begin with, so that a program can have several policies."""
     period_s: float | None = None
@@ -177,9 +181,8 @@ def _spaces_from_files(
     """Read the run's spaces without masks, and say what the file's user must do to feed it. Raises UsageError."""
     from gala_mpi.evaluation.policy import stored_spaces
 
-    # Signals of format 1 do not tell of rounding and ramps.
     is_plant = signals.actions and find_kind(trained).traits.is_costly
-    if is_plant and json.loads((options.run / SIGNALS_FILE).read_bytes())["format"] == 1:
+    if is_plant and signals_lack_ramps(options.run):
         cause = "this run of an earlier release has not stored which actions its plant rounds or ramps"
         raise ConfigError.because("env", f"{cause}; name its task file, as in --env {Path(trained.env).name}")
     observations, actions = stored_spaces(options.run, config)

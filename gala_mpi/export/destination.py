@@ -82,7 +82,13 @@ def check_destinations(paths: Iterable[Path]) -> None:
 
 
 def write_exports(files: Mapping[Path, bytes]) -> None:
-    """Write files that carry MARK. Raises ConfigError, and writes none, if one would replace another's file."""
+    """Write all files or, if one is refused, none.
+
+    Raises ConfigError if one would replace another's file, and ValueError if its format has left MARK out.
+    """
+    for path, content in files.items():
+        if not _is_marked(content, content):
+            raise ValueError(f"the maker of {path.name} must put destination.MARK in its first {MARGIN_BYTES} bytes")
     check_destinations(files)
     for path, content in files.items():
         with reaching("out", str(path)):
@@ -93,8 +99,12 @@ def write_exports(files: Mapping[Path, bytes]) -> None:
 def _is_export(path: Path) -> bool:
     if not path.is_file():
         return False
-    mark = MARK.encode()
     with path.open("rb") as file:
         start = file.read(MARGIN_BYTES)
-        file.seek(max(path.stat().st_size - len(mark), 0))
-        return mark in start or file.read() == mark
+        file.seek(max(path.stat().st_size - len(MARK), 0))
+        return _is_marked(start, file.read())
+
+
+def _is_marked(start: bytes, end: bytes) -> bool:
+    mark = MARK.encode()
+    return mark in start[:MARGIN_BYTES] or end.endswith(mark)

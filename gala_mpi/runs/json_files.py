@@ -75,6 +75,14 @@ def read_signals(run: Path) -> Signals:
         raise unreadable(run, first_line(error)) from error
 
 
+def signals_lack_ramps(run: Path) -> bool:
+    """Return whether the run's signals are too old to tell which actions are rounded or ramped. Raises UsageError."""
+    try:
+        return _SIGNALS.stored_format(run) == 1
+    except (OSError, ValueError) as error:
+        raise unreadable(run, first_line(error)) from error
+
+
 def unreadable(run: Path, reason: str) -> UsageError:
     """Make the error for a file of signals that is damaged, or does not fit the run's spaces."""
     hint = "without that file the run opens, but has no names, units or control period"

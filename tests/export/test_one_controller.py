@@ -29,6 +29,7 @@ from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.policy import NetworkController
+from gala_mpi.export.destination import MARK, write_exports
 from gala_mpi.runs.run_folder import saved_config
 
 pytestmark = [pytest.mark.extended, pytest.mark.job]
@@ -320,6 +321,12 @@ def test_export_makes_its_folder_and_replaces_only_its_own_files(runs, name, tmp
     with pytest.raises(ConfigError, match="not marked as an earlier export"):
         export(runs / "plain", out)
     assert out.read_bytes() == plant
+
+
+def test_a_format_that_leaves_the_mark_out_fails_at_its_first_export(tmp_path):
+    with pytest.raises(ValueError, match=r"second\.txt must put .*MARK"):
+        write_exports({tmp_path / "first.txt": MARK.encode(), tmp_path / "second.txt": f"{'':99}{MARK}\n".encode()})
+    assert not any(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("name", ["p.fmu", "P.mo"])
