@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from mixing_matrices import mixing_matrix
 
 from gala_mpi.gossip.state import FlatArray, merge
 from gala_mpi.gossip.topology import make_topology
@@ -62,7 +63,7 @@ def test_on_a_ring_all_rows_count_alike_however_often_ranks_mix(speeds: tuple[in
             rows[rank] = np.concatenate([rows[rank], new])
         posted.append(moments)
         found = []
-        for rank, weights in enumerate(topology.mixing_matrix(update)):
+        for rank, weights in enumerate(mixing_matrix(topology, update)):
             there = posted[max(update - 1 - late, 0)].copy()
             there[rank] = moments[rank]
             found.append(merge(there, weights))

@@ -65,7 +65,7 @@ class Fill(gala_mpi.Callback):
     def on_update(self, state):
         recorder.set_aside = full
 train.run = functools.partial(train.run, callbacks=[Fill()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

@@ -55,7 +55,7 @@ class Slow(Callback):
     def on_update(self, state):
         time.sleep(0.3)
 command.run = partial(command.run, callbacks=[Slow()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 SLOW = ("-c", SLOW_UPDATES, "--preset", "cartpole", "--record-every", "1")
 SIGNALLED_EARLY = """
@@ -78,7 +78,7 @@ def before_mpi(name, run, at_end):
         return run(world)
     return under_mpi(name, late, at_end)
 cli.under_mpi = before_mpi
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

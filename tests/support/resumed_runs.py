@@ -49,7 +49,7 @@ class Stopping(Callback):
         if state.rank == state.size - 1 and state.update == number:
             stop("the test")
 command.run = partial(command.run, callbacks=[Stopping()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

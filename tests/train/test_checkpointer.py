@@ -30,7 +30,7 @@ def saved(self, update, *args, **named):
     save(self, update, *args, **named)
     sys.stdout.write(f"rank {self.identity.rank} saved {update}\\n")
 checkpointer.Checkpointer.turn_s, checkpointer.Checkpointer.save = turn, saved
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

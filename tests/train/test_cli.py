@@ -179,7 +179,7 @@ def failing(self):
         raise RuntimeError("the simulator broke")
     return collect(self)
 rollout.Collector.collect = failing
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -273,7 +273,7 @@ class Slow(Callback):
         sys.stdout.write(f"rank {state.rank} is done\\n")
         sys.stdout.flush()
 command.run = partial(command.run, callbacks=[Slow()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -325,7 +325,7 @@ def slow(self):
         library.pthread_mutex_lock(mutex)
     return collect(self)
 rollout.Collector.collect = slow
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 FLUSHED = ("--preset", "cartpole", "--flush-every-s", "0.001", "--record-every", "1", "--checkpoint-every-s", "1e6")
 

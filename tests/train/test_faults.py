@@ -91,7 +91,7 @@ def faulty(self, *args):
         time.sleep(0.005)
     return step(self, *args)
 environments.RankSimulators.step = faulty
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -480,7 +480,7 @@ def faulty(self, *args, **options):
         raise RuntimeError("the step broke")
     return step(self, *args, **options)
 Descent.step = faulty
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

@@ -46,7 +46,7 @@ class Fault(gala_mpi.Callback):
         if self.taken == steps and fault == "full":
             recorder.set_aside = checkpoint.CheckpointFolder.save = full
 train.run = functools.partial(train.run, callbacks=[Fault()])
-sys.exit(cli.train(sys.argv[3:]))
+sys.exit(cli.run_command(sys.argv[3:]))
 """
 SETTINGS = (
     *("--algorithm", "sac", "--simulators", "1", "--max-episode-steps", "10", "--learning-starts", "999"),

@@ -369,7 +369,7 @@ class Watching(Callback):
             stop("the test")
 rollout.Collector.collect = silent
 command.run = partial(command.run, callbacks=[Watching()] if rank == 2 else [])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -404,7 +404,7 @@ class Jump(Callback):
         if state.update == 3:
             state._position.zero_s -= 200
 command.run = partial(command.run, callbacks=[Jump()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -491,7 +491,7 @@ class UntilSolved(Callback):
         if seen.averaged >= 100 and seen.mean_return >= 490:
             stop("solved")
 command.run = partial(command.run, callbacks=[UntilSolved()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 

@@ -143,9 +143,12 @@ def test_a_value_outside_its_space_is_told_once_on_whichever_rank(
     assert f"[{rank or 0}/3]" in line and "simulator 0 of this rank" in line
 
 
-ENDS_SOON = (
-    "import sys; from gala_mpi.cli import job, main as cli; job.END_WITHIN_S = 5.0; sys.exit(cli.train(sys.argv[1:]))"
-)
+ENDS_SOON = """
+import sys
+from gala_mpi.cli import job, main as cli
+job.END_WITHIN_S = 5.0
+sys.exit(cli.run_command(sys.argv[1:]))
+"""
 
 
 @pytest.mark.extended

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from mixing_matrices import mixing_matrix
 from mpi4py import MPI
 from on_device import own_device
 from stand_in import StandIn
@@ -85,7 +86,7 @@ def a_mix_is_the_weighted_mean_of_parameters_and_statistics() -> None:
                 traffic.mix(state, taken)
             assert kernels.names == ([] if DEVICE is None else ["lerp_"]), kernels.names
             traffic.begin()
-            expected = exchange.topology.mixing_matrix(1)[RANK] @ np.arange(1.0, SIZE + 1)
+            expected = mixing_matrix(exchange.topology, 1)[RANK] @ np.arange(1.0, SIZE + 1)
             for parameter in model.parameters():
                 np.testing.assert_allclose(parameter.detach().cpu().numpy(), expected, rtol=1e-6)
             np.testing.assert_allclose(moments[0], expected)

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from mixing_matrices import mixing_matrix
 from mpi4py import MPI
 from torch import nn
 
@@ -161,7 +162,7 @@ def in_lockstep_a_mix_is_the_mixing_matrix_and_keeps_the_mean() -> None:
                     before = on_all(model)
                     gossip.step()
                     after = on_all(model)  # nobody posts again before everyone has mixed
-                    matrix = gossip.topology.mixing_matrix(update)
+                    matrix = mixing_matrix(gossip.topology, update)
                     error = relative * np.abs(before).max()
                     np.testing.assert_allclose(after, matrix @ before, rtol=0, atol=error)
                     np.testing.assert_allclose(after.mean(0), before.mean(0), rtol=0, atol=error)
@@ -811,7 +812,7 @@ def statistics_are_merged_by_the_weights_of_the_parameters() -> None:
                 after = moments.copy()
                 # Nobody posts again before everyone has mixed.
                 COMM.Barrier()
-                weights = gossip.topology.mixing_matrix(update)[RANK][:, None]
+                weights = mixing_matrix(gossip.topology, update)[RANK][:, None]
                 counts, means, squares = before.swapaxes(0, 1)
                 count = (weights * counts).sum(0)
                 mean = (weights * counts * means).sum(0) / count

@@ -50,4 +50,4 @@ def breaking(self, *args, **kwargs):
 
 A2C.learn = breaking
 command.run = partial(command.run, callbacks=[Paced()])
-sys.exit(cli.train(args))
+sys.exit(cli.run_command(args))
