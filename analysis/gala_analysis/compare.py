@@ -40,7 +40,6 @@ from gala_mpi.runs.reader import RunError
 
 RESAMPLES = 2000
 SEED = 1
-"""Of a group: the scores of its runs on each task."""
 
 
 def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:

@@ -232,11 +232,17 @@ class Run:
         return pd.concat([frame for frame in frames if len(frame)] or frames[:1], ignore_index=True)
 
     def pieces(self, name: str, only: Sequence[str] = (), void: bool = False) -> Iterator[pd.DataFrame]:
-        """Iterate over the rows of `table` in frames of bounded size, each of one rank and segment."""
+        """Iterate over the rows of the table `name` in frames of bounded size, each of one rank and segment.
+
+        `only` lists the columns to read, by default all. `void` includes the rows of training that was lost.
+        """
         return itertools.chain.from_iterable(self._streams(name, only, void))
 
     def by_time(self, name: str, only: Sequence[str]) -> Iterator[pd.DataFrame]:
-        """Iterate over the rows of `table` in frames of bounded size, by their `time_s` over all ranks."""
+        """Iterate over the rows of the table `name` in frames of bounded size, by their `time_s` over all ranks.
+
+        `only` lists the columns to read.
+        """
         streams = self._streams(name, only, together=True)
         held = {number: next(stream, NOTHING) for number, stream in enumerate(streams)}
         while held := {number: piece for number, piece in held.items() if len(piece)}:
@@ -256,9 +262,7 @@ class Run:
             yield pd.concat(ready).sort_values("time_s", kind="stable", ignore_index=True)
 
     def rows(self, name: str) -> int:
-        """Count the rows of a table in all files, void ones too. A growing table is counted when that is
-        first asked.
-        """
+        """Count the rows of the table `name` in all files, void ones too. A growing table is counted only once."""
         return self._rows[name]
 
     @cached_property
@@ -315,16 +319,18 @@ class Run:
         return [stream(rank, index) for rank, index in files]
 
     def last_update(self, rank: int, index: int) -> float:
-        """Return the update after which a rank's rows in a segment are void, since a later segment resumed from it.
+        """Return the update after which the rows of `rank` in `segments[index]` are void.
 
-        Where a rank did not resume from its own checkpoint, all its earlier rows stay, and updates count anew.
+        A later segment resumed from that update. Where a rank did not resume from its own checkpoint, all its earlier
+        rows stay, and updates count anew.
         """
         later = (segment.resumed_update(rank) for segment in self.segments[index + 1 :])
         return min(itertools.takewhile(lambda update: update is not None, later), default=math.inf)
 
     def stays(self, rank: int, index: int, rows: Any) -> Any:
-        """Mark the rows (n,) of a rank in a segment that are not void. A checkpoint may hold a part of the
-        next update.
+        """Mark those `rows` (n,) of `rank` in `segments[index]` that are not void.
+
+        A checkpoint may hold a part of the next update.
         """
         last = self.last_update(rank, index)
         later = itertools.takewhile(lambda one: one.resumed_update(rank) is not None, self.segments[index + 1 :])
@@ -333,9 +339,9 @@ class Run:
         return valid | ((rows["update"] == last + 1) & (rows["time_s"] <= saved_s)) if saved_s else valid
 
     def setting(self, name: str, segment: int | None = None) -> str:
-        """Return the value of a setting, by its name in the configuration or on the command line. Raises RunError.
+        """Return the value of a setting, by its `name` in the configuration or on the command line. Raises RunError.
 
-        It is that of the last segment, or of the one of this number. The preset is the last that a start has named.
+        It is that of the `segment` of this number, by default the last. The preset is the last that a start has named.
         """
         key = name.lstrip("-").replace("-", "_")
         if key == "preset" and segment is None:
@@ -348,7 +354,7 @@ class Run:
         raise RunError(f"{self.folder}: has no setting {name!r}; expected one such as exchange or learning-rate")
 
     def number(self, name: str, segment: int | None = None) -> float:
-        """Return the value of a setting that is a number above 0. Raises RunError."""
+        """Return the setting `name`, a number above 0, in this `segment` or else the last. Raises RunError."""
         value = self.setting(name, segment)
         try:
             if 0 < float(value) < math.inf:
@@ -358,7 +364,7 @@ class Run:
         raise RunError(f"{self.folder}: {name} is {value!r}; expected a number above 0")
 
     def attributes(self, table: str) -> dict[str, Any]:
-        """Read the attributes of a table; `units` and `meaning` are by column.
+        """Read the attributes of the `table` of this name; `units` and `meaning` are by column.
 
         They are those of the last segment that has the table, since a later version may have recorded more.
         """

@@ -75,6 +75,7 @@ class Gossip(ClosedTogether):
       objects stay, so an optimiser may be made before or after. The model can be saved at any time.
       Move or convert the model before. If some parameters
       are float64, bfloat16 or float16, all stay where they are, and a float32 copy is exchanged (`FlatCopy`).
+    - `comm`: the ranks that gossip.
     - `topology`: a name, the path of an edge list, or a `Topology` over `comm.size` ranks.
     - `wire`: the type of the parameters in messages: float32, bfloat16 or float16.
     - `max_staleness`: a step waits for an in-neighbour after this many updates without a message of it. None: no step
@@ -84,6 +85,7 @@ class Gossip(ClosedTogether):
     - `on_divergence`: what a rank does whose parameters are not finite. adopt: it continues with a neighbour's. stop:
       it raises DivergedError.
     - `while_waiting`: called again and again while a step waits for messages. It must not wait itself.
+    - `roster`: a membership table that the caller shares with the exchange, as a run does. Leave it None otherwise.
     - `broadcast`: False leaves each rank its own parameters and buffers, as after a restart.
     - `moments`: running statistics that belong to the parameters: an array (3, n) of counts, means and sums of squared
       distances to the mean. It goes where the parameters go, and is merged in place by the same weights (see
@@ -286,7 +288,7 @@ class Gossip(ClosedTogether):
         return {"update": self._update, "counters": asdict(self.counters), "heard": heard}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from what `state_dict` gave, on this rank or on another one.
+        """Resume from a `state` that `state_dict` gave, on this rank or on another one.
 
         Raises ValueError, and changes nothing, if it is no such state.
         """
@@ -332,7 +334,8 @@ class Gossip(ClosedTogether):
     def consensus_distance(self, timeout_s: float = 600.0) -> float:
         """Return how far ranks are apart: the root mean square of their L2 distances to the mean of all. Collective.
 
-        Of the ranks whose parameters are finite. Raises as `average` does.
+        Only ranks whose parameters are finite count. Raises TimeoutError if some rank does not come within `timeout_s`
+        seconds, and otherwise as `average` does.
         """
         self._check()
         return distance_to_mean(self.pause(), self._together, timeout_s)

@@ -18,7 +18,7 @@ from typing import TypeAlias
 from gala_mpi.errors import ConfigError
 
 Weights: TypeAlias = dict[int, float]
-"""Of the messages of a round: source -> weight."""
+"""The weight that a rank gives to each sender's message in one round, by the sender's rank."""
 
 
 @dataclass(frozen=True)

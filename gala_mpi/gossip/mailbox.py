@@ -42,7 +42,7 @@ CACHE_LINE_BYTES = 64
 ON_DEVICE = 8
 """In a message's `wire`: the parameters lie on the receiver's device, see `device_slots`."""
 FROM_DEVICE = 16
-"""Likewise: MPI has read the payload from the sender's device, see `DevicePuts`."""
+"""In a message's `wire`: MPI has read the payload from the sender's device, see `DevicePuts`."""
 
 HEADER = np.dtype(
     [

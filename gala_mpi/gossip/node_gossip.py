@@ -48,10 +48,13 @@ class NodeGossip(ClosedTogether):
     Making and closing it are collective over `comm`. A step is collective over the node. The attribute `gossip` is the
     leader's exchange, with its counters, and None on all other ranks.
 
+    - `model`: a PyTorch model, or a NumPy array of float32 values, as for `Gossip`.
+    - `comm`: all ranks of all nodes.
     - `topology`: that of the nodes, in the order of their lowest ranks.
     - `node`: the ranks that act as one, a communicator that this object uses and does not free. None: those of
       `comm` that share memory.
     - `node_timeout_s`: how long a rank waits for the others of its node.
+    - `broadcast`: False leaves each rank its own parameters, as after a restart.
     - `options`: wire, max_staleness, neighbour_timeout_s, delivery (a name), on_divergence and while_waiting of
       `Gossip`, for the leaders.
 
@@ -116,8 +119,8 @@ class NodeGossip(ClosedTogether):
     def step(self, agent_steps: int = 0) -> bool:
         """Take the mean over the node, and gossip with other nodes. Collective over the node.
 
-        Returns and raises what `Gossip.step` does, on all ranks of the node alike; and TimeoutError if some rank of
-        the node does not come within `node_timeout_s` seconds.
+        The leader's `agent_steps` is sent to the neighbours. Returns and raises what `Gossip.step` does, on all ranks
+        of the node alike; and TimeoutError if some rank of the node does not come within `node_timeout_s` seconds.
         """
         self._check()
         self._take_mean()
@@ -156,7 +159,11 @@ class NodeGossip(ClosedTogether):
             self.gossip.pause()
 
     def average(self, *, buffers: bool = False, timeout_s: float = 600.0) -> bool:
-        """Give all ranks the mean over all nodes, each node's that over its ranks: as `Gossip.average`. Collective."""
+        """Give all ranks the mean over all nodes, each node's that over its ranks. Collective.
+
+        With `buffers`, the model's floating-point buffers are averaged too. Returns and raises what `Gossip.average`
+        does, such as TimeoutError if some rank does not come within `timeout_s` seconds.
+        """
         self._check()
         self._pause()
         replaced = average_all(
@@ -167,7 +174,10 @@ class NodeGossip(ClosedTogether):
         return replaced
 
     def consensus_distance(self, timeout_s: float = 600.0) -> float:
-        """Return how far the leaders are apart, as `Gossip` has it. Collective, raises as that does."""
+        """Return how far the leaders are apart: the root mean square of their L2 distances to their mean. Collective.
+
+        Raises TimeoutError if some rank does not come within `timeout_s` seconds, and otherwise as `average` does.
+        """
         self._check()
         self._pause()
         return distance_to_mean(self._flat.host(), self._together, timeout_s, float(self.gossip is not None))
@@ -177,7 +187,7 @@ class NodeGossip(ClosedTogether):
         return {} if self.gossip is None else self.gossip.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from what `state_dict` gave on the leader of a node."""
+        """Resume from a `state` that `state_dict` gave on the leader of a node."""
         if self.gossip is not None and state:
             self.gossip.load_state_dict(state)
 
@@ -202,7 +212,10 @@ class NodeGossip(ClosedTogether):
         return float(self._message[-1])
 
     def close(self, timeout_s: float = 600.0) -> None:
-        """End the exchange. Collective; a second call does nothing. Raises TimeoutError as `Gossip.close` does."""
+        """End the exchange. Collective; a second call does nothing.
+
+        Raises TimeoutError if some rank has not come here within `timeout_s` seconds; call it again to wait for longer.
+        """
         if self._closed:
             return
         self._ended = True

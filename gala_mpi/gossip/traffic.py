@@ -45,7 +45,7 @@ class InNeighbour:
     silent_s: float = 0.0
     update: int = 0
     number: int | None = 0
-    """Of the last message; None if this rank was sent others before, and does not know their number."""
+    """The sequence number of the last message; None if this rank was sent others before, and does not know it."""
     dropped: int = 0
     staleness: int = 0
     message_age_s: float = math.nan
