@@ -120,7 +120,7 @@ class SparseBody:
         self._means = np.zeros(sum(self._channels), np.float32)
         means = torch.split(torch.from_numpy(self._means)[None], self._channels, 1)
         self.mean_inputs: dict[nn.Module, torch.Tensor] = dict(zip(convolutions, means, strict=True))
-        """Of each convolution, the mean input (1, channels) in the first step."""
+        """The mean input (1, channels) of each convolution in a rollout's first step."""
 
     @cached_property
     def _chain(self) -> _learning.DeltaChain:

@@ -84,7 +84,7 @@ class Normaliser:
         width = len(np.arange(self._size)[self._columns]) if observations else 0
         end = width + reward_columns(rewards, centre)
         self.moments = np.zeros((3, end + further))
-        """Of each value of an observation, then the `reward_columns`. The exchange's, too."""
+        """The count, mean and sum of squares of each observed value, then of the `reward_columns`. Gossip mixes it."""
         self._gamma = gamma
         self._returns = np.zeros(simulators)
         self._seen = RunningStatistics(self.moments[:, :width], floor) if observations else None
@@ -381,7 +381,7 @@ class NormalisedInputs(Inputs):
         factor[columns] = ~statistics.constant / statistics.deviation
         farthest[columns] = FARTHEST
         self.scaling = np.array([mean, factor, farthest])
-        """Of each value, (3, n): what is subtracted, the factor, and the bound on the result."""
+        """The scaling (3, n) of each observed value: what is subtracted, the factor, and the bound on the result."""
         self._mean, self._factor, self._farthest = map(torch.from_numpy, (mean, factor, farthest))
 
     def of(self, observations: torch.Tensor) -> torch.Tensor:
