@@ -173,15 +173,6 @@ class Topology:
         """Return the round that an update is in."""
         return (update - 1) % self.period
 
-    def mixing_matrix(self, update: int = 1) -> np.ndarray:
-        """Return W, with x <- W x at this update if every message arrives at once: (N, N) float64, row-stochastic."""
-        matrix = np.zeros((self.size, self.size))
-        for rank in range(self.size):
-            sources = self.rule.sources(rank, self.turn(update))
-            matrix[rank, list(sources)] = list(sources.values())
-            matrix[rank, rank] = 1 - math.fsum(sources.values())
-        return matrix
-
     @cached_property
     def in_edges(self) -> tuple[tuple[int, ...], ...]:
         """The in-neighbours of every rank, which take as much memory as the whole graph."""

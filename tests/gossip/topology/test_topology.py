@@ -16,6 +16,7 @@ import pytest
 from conftest import Mpi
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from mixing_matrices import mixing_matrix
 
 import gala_mpi
 from gala_mpi.diagnostics.topology_measures import diameter, is_doubly_stochastic, measure, spectral_gap
@@ -82,7 +83,7 @@ def test_over_a_period_the_targets_are_the_out_neighbours(topology: Topology, fi
 @given(topologies(), st.integers(1, 1000))
 def test_weights_are_positive_and_mixing_keeps_the_mean(topology: Topology, update: int) -> None:
     """Every kind is doubly stochastic: what a rank gets and what it gives both sum to 1."""
-    matrix = topology.mixing_matrix(update)
+    matrix = mixing_matrix(topology, update)
     assert matrix.sum(axis=1) == pytest.approx(np.ones(topology.size))
     assert matrix.sum(axis=0) == pytest.approx(np.ones(topology.size))
     assert is_doubly_stochastic(topology)
@@ -130,7 +131,7 @@ def test_repeated_mixing_comes_to_the_mean_as_fast_as_the_spectral_gap_says(topo
     assert gap is not None and 0 < gap <= 1
     period = np.eye(topology.size)
     for update in range(1, topology.period + 1):
-        period = topology.mixing_matrix(update) @ period
+        period = mixing_matrix(topology, update) @ period
     # Where the matrix is not normal the rate holds in the long run only; hence the factor.
     values = np.linalg.matrix_power(period, math.ceil(50 / gap)) @ start
     assert values == pytest.approx(np.full(topology.size, start.mean()), abs=1e-9)
@@ -185,7 +186,7 @@ def test_a_base_graph_has_the_exact_mean_after_one_period_for_every_number_of_ra
         topology = make_topology(f"base-{base}", size)
         period = np.eye(size)
         for update in range(1, topology.period + 1):
-            matrix = topology.mixing_matrix(update)
+            matrix = mixing_matrix(topology, update)
             # Both ways, so doubly stochastic; to base - 1 others at most.
             assert np.array_equal(matrix, matrix.T) and np.allclose(matrix.sum(axis=1), 1, rtol=0, atol=1e-9)
             assert np.count_nonzero(matrix, axis=1).max() <= base and matrix.diagonal().min() > 1e-3
@@ -203,7 +204,7 @@ def test_a_base_graph_takes_no_more_rounds_than_it_needs() -> None:
 
 @pytest.mark.parametrize("name", ["star", "torus", "hypercube", "bidirectional-ring", "complete"])
 def test_undirected_graphs_have_symmetric_weights(name: str) -> None:
-    matrix = make_topology(name, 16).mixing_matrix()
+    matrix = mixing_matrix(make_topology(name, 16))
     assert np.array_equal(matrix, matrix.T)
 
 
@@ -287,7 +288,7 @@ def test_ranks_of_a_node_stand_beside_each_other_in_whatever_order_they_came(nam
     usual, placed = make_topology(name, 8, ["a"] * 4 + ["b"] * 4), make_topology(name, 8, nodes)
     order = [0, 2, 4, 6, 1, 3, 5, 7]
     for update in range(1, usual.period + 1):
-        assert np.array_equal(placed.mixing_matrix(update)[np.ix_(order, order)], usual.mixing_matrix(update))
+        assert np.array_equal(mixing_matrix(placed, update)[np.ix_(order, order)], mixing_matrix(usual, update))
     if name == "ring":
         assert [placed.targets(rank, 1) for rank in range(8)] == [(2,), (3,), (4,), (5,), (6,), (7,), (1,), (0,)]
 
@@ -334,7 +335,7 @@ def plain_effective_neighbours(topology: Topology, gamma: float) -> float:
     """By its definition: noise, and a mix of what is kept with it, until nothing changes any more."""
     covariance = np.zeros((topology.size, topology.size))
     variances: list[float] = []
-    matrices = [topology.mixing_matrix(update) for update in range(1, topology.period + 1)]
+    matrices = [mixing_matrix(topology, update) for update in range(1, topology.period + 1)]
     for update in range(math.ceil(60 / (1 - gamma))):
         matrix = matrices[update % topology.period]
         covariance = matrix @ (gamma * covariance + np.eye(topology.size)) @ matrix.T
@@ -389,7 +390,7 @@ def test_spectral_gaps_against_closed_forms(size: int) -> None:
 def test_the_quick_ways_to_the_spectral_gap_agree_with_the_general_one(topology: Topology) -> None:
     period = np.eye(topology.size)
     for update in range(1, topology.period + 1):
-        period = topology.mixing_matrix(update) @ period
+        period = mixing_matrix(topology, update) @ period
     deflated = period - 1 / topology.size
     rate = max(abs(np.linalg.eigvals(deflated)))
     # A defective eigenvalue 0 comes out as a root of the rounding error.
@@ -432,7 +433,7 @@ def test_an_edge_list_with_weights_mixes_to_one_value(tmp_path: Path) -> None:
     topology = edge_list(tmp_path, "2 1 0.1\n0 1 0.25\n1 2 .5\n2 0 1e-1\n")
     own, weights = topology.weights(1)
     assert [own, *weights] == pytest.approx([0.65, 0.25, 0.1])
-    values = np.linalg.matrix_power(topology.mixing_matrix(), 1000) @ np.array([1.0, 2.0, 6.0])
+    values = np.linalg.matrix_power(mixing_matrix(topology), 1000) @ np.array([1.0, 2.0, 6.0])
     assert np.ptp(values) < 1e-9 and 1 < values[0] < 6
 
 
