@@ -269,7 +269,7 @@ def _build_around(
     resumption = None
     if info.segment:
         resumption = find_resumption(
-            config, comm, info, algorithm=algorithm, flat=flat, moments=moments, exchange=exchange, rate=context.rate()
+            config, comm, info, algorithm=algorithm, flat=flat, moments=moments, exchange=exchange
         )
     entropy = [config.run.seed, comm.rank]
     start_lines: list[str] = []
@@ -291,7 +291,9 @@ def _build_around(
     peers.keeps_rollouts = algorithm.saves_partial_rollout
     start = StartingPoint()
     if resumption is not None:
-        start, start_lines = resume(comm, info, resumption, checkpointer=checkpointer, algorithm=algorithm, peers=peers)
+        start, start_lines = resume(
+            comm, info, resumption, checkpointer=checkpointer, algorithm=algorithm, peers=peers, rate=context.rate()
+        )
         if environment_key(resumption.learner.facts.config) != environment_key(identity.config):
             change_environment(normalised)
 

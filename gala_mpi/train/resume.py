@@ -104,7 +104,6 @@ def find_resumption(
     flat: FlatParameters,
     moments: Moments,
     exchange: Exchange,
-    rate: float,
 ) -> Resumption | None:
     """Find the checkpoints that this rank resumes from, or None if the run has none yet. Collective.
 
@@ -116,7 +115,6 @@ def find_resumption(
         flat: A checkpoint must fit these parameters.
         moments: A checkpoint must fit these statistics.
         exchange: Tells whether ranks are in step, and whether an outdated one would harm others.
-        rate: The learning rate, for the warning that the number of ranks has changed.
     """
     resumption = find_checkpoints(
         comm,
@@ -132,18 +130,8 @@ def find_resumption(
     if resumption is None and info.before.ended:
         # Each start writes one before its first update, and none is said to have exited cleanly if it could not.
         raise ConfigError.because("resume", f"the checkpoints of {info.folder} are missing; restore them")
-    if comm.rank == 0:
-        if resumption is None:
-            log.warning("%s holds no checkpoint: the run starts from scratch", info.folder)
-        elif resumption.size_before != comm.size:
-            log.warning(
-                "changed: ranks from %d to %d: rank r resumes from rank r modulo %d; "
-                "learning rate %g (after the warm-up, before decay)",
-                resumption.size_before,
-                comm.size,
-                resumption.size_before,
-                rate,
-            )
+    if comm.rank == 0 and resumption is None:
+        log.warning("%s holds no checkpoint: the run starts from scratch", info.folder)
     return resumption
 
 
@@ -155,6 +143,7 @@ def resume(
     checkpointer: Checkpointer,
     algorithm: Algorithm,
     peers: Communication,
+    rate: float,
 ) -> tuple[StartingPoint, list[str]]:
     """Restore the rank's state, and return its counters with lines that describe the resume. Collective.
 
@@ -165,6 +154,7 @@ def resume(
         checkpointer: Restores them.
         algorithm: Tells how many steps of an unfinished update it has kept.
         peers: Their run table gets the steps of all ranks.
+        rate: The learning rate, which is told if the number of ranks has changed.
     """
     run_table = peers.run_table
     continuing = comm.allgather(checkpointer.restore(resumption))
@@ -173,6 +163,9 @@ def resume(
     agent_steps = resumption.steps_beside(0 if peers.exchange.synchronous else sum(kept))
     run_table.note_resumed(agent_steps, kept)
     lines = [f"resumes from {run_table.total_steps:,} steps ({_sources(resumption)})"]
+    if (before := resumption.size_before) != comm.size:
+        ranks = f"changed: ranks from {before} to {comm.size}: rank r resumes from rank r modulo {before}"
+        lines += [f"{ranks}; learning rate {rate:g} (after the warm-up, before decay)"]
     if any(kept):
         lines += [f"{sum(kept):,} of these steps are of unfinished rollouts, which continue"]
     paid = comm.bcast((info.before.steps or recorded_steps(info.folder, info.segment - 1)) if comm.rank == 0 else 0)

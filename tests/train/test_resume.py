@@ -53,7 +53,7 @@ class InStep(Callback):
         if state.update in (1, 15, 30, 45):
             MPI.COMM_WORLD.Barrier()
 command.run = partial(command.run, callbacks=[InStep()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -188,7 +188,7 @@ def test_another_number_of_ranks_goes_on(one_mpi: Mpi, run: Path) -> None:
         total = sum(checkpoint.facts.agent_steps for checkpoint in old)
         # No budget is left: what is written is what was taken over.
         said = resume(one_mpi, run, size, "--total-steps", "100")
-        assert f"changed: ranks from {before} to {size}" in said
+        assert f"changed: ranks from {before} to {size}" in said and "WARNING: changed: ranks" not in said
         steps = 0
         for rank in range(size):
             found, source = newest(run, rank), old[rank % before]
@@ -254,7 +254,7 @@ class Noting(Callback):
     def on_update(self, state):
         os.write(self.notes, f"{state.update} {state.time_s}\\n".encode())
 command.run = partial(command.run, callbacks=[Noting()])
-sys.exit(cli.train(sys.argv[1:]))
+sys.exit(cli.run_command(sys.argv[1:]))
 """
 
 
@@ -662,7 +662,7 @@ def test_a_run_that_could_write_no_checkpoint_is_gone_on_with(one_mpi: Mpi, tmp_
         "from gala_mpi.cli import main as cli; from gala_mpi.runs import checkpoint\n"
         "def full(*args, **more): raise OSError(errno.ENOSPC, 'full')\n"
         "checkpoint.CheckpointFolder.save = full\n"
-        "sys.exit(cli.train(sys.argv[1:]))\n"
+        "sys.exit(cli.run_command(sys.argv[1:]))\n"
     )
     done = one_mpi.run(2, "-c", program, *CARTPOLE[3:], "--total-steps", "1280", "--out", str(run))
     assert done.returncode == 5, done.stderr
