@@ -106,11 +106,6 @@ def parse_options(name: str, args: list[str]) -> Any:
     return arguments.parse(getattr(command.load(), command.options), name, args)
 
 
-def train(args: list[str]) -> int:
-    """Run `gala-mpi train`, and return the exit code. Collective."""
-    return run_command(["train", *args])
-
-
 def _start_training(name: str, args: list[str]) -> int:
     switches = [flag for arg in args if (flag := arg.replace("_", "-")) in ("--dry-run", "--no-dry-run")]
     if switches[-1:] == ["--dry-run"]:

@@ -41,7 +41,7 @@ device.torch, device.gpu_kernel_error = SimpleNamespace(**vars(torch) | {"cuda":
 trial.trial_update = update
 for name, hidden in ("small", (8,)), ("wide", (512, 512)):
     gala_mpi.train(preset="cartpole", hidden=hidden, total_steps=100, out=name)
-sys.exit(cli.train("--preset cartpole --device cuda --out refused".split()))
+sys.exit(cli.run_command("--preset cartpole --device cuda --out refused".split()))
 """
 
 
