@@ -134,8 +134,9 @@ class Step:
     applied_actions: npt.NDArray[Any] | None = None
     """In an evaluation: the actions as the environment got them."""
     raw_rewards: Any = None
+    """The rewards as the vector of simulators gave them."""
     finals: Any = None
-    """As the vector gave them: rewards, and by row the last observation that a reset hides, or None."""
+    """By row, the last observation that a reset hides, as the vector of simulators gave it, or None."""
 
     def last_observations(self) -> npt.NDArray[Any]:
         """Return a copy of `observations`, in which each episode that has ended shows its last one."""

@@ -14,7 +14,8 @@ from gala_mpi.settings.env_kwargs import PLACEHOLDER, parse_literal
 
 CONFIG_FORMAT = 5
 
-# For each setting that an old run lacks, the value that gives that run's behaviour. Every new setting needs an entry.
+# For each setting that an old run lacks, the value that gives that run's behaviour. A setting needs an entry only
+# if its default does not.
 # TOML cannot store None, so an entry may be None only if the setting's default is.
 ADDED_IN_FORMAT_1: dict[str, dict[str, Any]] = {
     "environment": {

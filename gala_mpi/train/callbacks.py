@@ -108,7 +108,10 @@ class TrainingState:
                 self._save()
 
     def stop(self, reason: str = "a callback asked for it") -> None:
-        """End the run on all ranks, with checkpoints. It counts as finished. One rank's call is enough."""
+        """End the run on all ranks, with checkpoints. It counts as finished. One rank's call is enough.
+
+        `reason` is the text that says why the run has ended.
+        """
         with self._lock.held():
             self._stop_rule.finish_early(str(reason))
 
@@ -131,10 +134,10 @@ class Callback:
         """Act after each update and its exchange."""
 
     def on_evaluation(self, state: TrainingState, score: Score) -> None:
-        """Act after each evaluation of `eval_every`, on the rank that records it."""
+        """Act on the `score` of each evaluation of `eval_every`, on the rank that records it."""
 
     def on_checkpoint(self, state: TrainingState, path: Path) -> None:
-        """Act after this rank has written a checkpoint."""
+        """Act after this rank has written the checkpoint at `path`."""
 
     def on_end(self, state: TrainingState) -> None:
         """Act after this rank's last checkpoint, however training ended. Scalars can still be recorded."""

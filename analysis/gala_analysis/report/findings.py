@@ -86,7 +86,7 @@ class Findings:
     updates: pd.DataFrame
     """`gradients.correlations`: one row a pair of instants."""
     edges: pd.DataFrame
-    """Of `staleness.neighbours`: one row an edge."""
+    """The messages between neighbours, summed from `staleness.neighbours`: one row an edge."""
     fates: pd.DataFrame
     """`staleness.fates`: one row a rank."""
     ages: pd.DataFrame
@@ -102,22 +102,23 @@ class Findings:
     metrics: dict[tuple[str, str], pd.DataFrame]
     """`learning_curves.metric_curves`, by table and name."""
     comparisons: Sequence[Comparison] = ()
-    """With baselines, as `gala-mpi eval` has stored them."""
+    """The comparisons with baselines, as `gala-mpi eval` has stored them."""
     comparisons_error: str = ""
-    """Why they cannot be read, if so."""
+    """Why the comparisons cannot be read, if so."""
     checkpoints: str = ""
     """The run's `checkpoints_mark` now."""
     stress_test: StressTest | None = None
-    """As `gala-mpi eval --stress` has stored it."""
+    """The returns under disturbances, as `gala-mpi eval --stress` has stored them."""
     stress_error: str = ""
+    """Why the stress test cannot be read, if so."""
     condition_test: ConditionTest | None = None
-    """As `gala-mpi eval` has stored it, if the run has several operating conditions."""
+    """The returns in each operating condition, as `gala-mpi eval` has stored them, if the run has several."""
     condition_error: str = ""
-    """Why it cannot be read, if so."""
+    """Why the test of conditions cannot be read, if so."""
     prediction: StoredPrediction | None = None
-    """The last that a learner's model has made of unseen steps."""
+    """The last prediction that a learner's model has made of unseen steps."""
     prediction_error: str = ""
-    """Why that cannot be read, if so."""
+    """Why the prediction cannot be read, if so."""
     choice: Choice | None = None
     """The run's policy, which `eval`, `export` and `load_policy` use; None without a checkpoint."""
 

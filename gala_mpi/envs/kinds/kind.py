@@ -62,7 +62,7 @@ class KnownReward:
     """The reward is `term` plus a rest, unless the plant fails. A wrapper may have made this untrue.
 
     Attributes:
-        term: None if nothing of use is known.
+        term: The part of the reward that sensors and actions determine, or None if no such part is of use.
         obstacle: Why there is a rest, with the remedy. It is empty if there is none.
         failure_reward: The most that a step earns instead if the plant fails in it.
     """
