@@ -5,10 +5,10 @@ from .envs.simulators import Episode as Episode
 from .envs.solvers.launch import beside_solvers as beside_solvers
 from .errors import ConfigError as ConfigError
 from .errors import UsageError as UsageError
-from .evaluation.api import Evaluation as Evaluation
 from .evaluation.api import TrainedPolicy as TrainedPolicy
 from .evaluation.api import evaluate as evaluate
 from .evaluation.api import load_policy as load_policy
+from .evaluation.results import Evaluation as Evaluation
 from .gossip.consensus import DivergedError as DivergedError
 from .gossip.gossip import Gossip as Gossip
 from .gossip.node_gossip import NodeGossip as NodeGossip

@@ -485,7 +485,8 @@ class AdvantageScale:
         """Take in the advantages (S, N) of a window, which are 0 where not `valid`, and return them scaled."""
         rows = int(valid.sum())
         if not HEURISTICS.advantage_scale_rows:
-            return standardised(advantages, valid)
+            scaled: torch.Tensor = standardised(advantages, valid)
+            return scaled
         self.sums *= 1 - min(rows / HEURISTICS.advantage_scale_rows, 1) / self._epochs
         self.sums += float(advantages.double().square().sum()), rows
         return advantages / (math.sqrt(self.sums[0] / max(self.sums[1], 1)) + LEAST_DEVIATION)

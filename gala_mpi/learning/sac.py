@@ -403,7 +403,7 @@ class Auxiliary(nn.Module):
 
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
-        self.critics = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
+        self.critics: nn.ModuleList = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
         self.log_temperature = nn.ParameterList([torch.tensor([math.log(HEURISTICS.initial_temperature)])])
 
 
