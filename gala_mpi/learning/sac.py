@@ -404,7 +404,8 @@ class Auxiliary(nn.Module):
     def __init__(self, config: PolicyConfig, actor: Policy, generator: torch.Generator) -> None:
         super().__init__()
         self.critics: nn.ModuleList = nn.ModuleList(Critic(config, actor, generator) for _ in range(2))
-        self.log_temperature = nn.ParameterList([torch.tensor([math.log(HEURISTICS.initial_temperature)])])
+        first = torch.tensor([math.log(HEURISTICS.initial_temperature)])
+        self.log_temperature: nn.ParameterList = nn.ParameterList([first])
 
 
 class _Sample(NamedTuple):
