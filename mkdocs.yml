@@ -17,53 +17,42 @@ theme:
       primary: indigo
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
-  - Home: index.md
-  - Getting started: getting-started.md
+  - Getting started: index.md
+  - Tutorials:
+      - A Modelica plant: water-heater.md
+      - A flow in OpenFOAM: cylinder.md
+      - A Fortran solver: film.md
   - Bring a plant:
-      - Bring your simulator: simulators.md
-      - "Tutorial: a flow in OpenFOAM": cylinder.md
-      - "Tutorial: a Modelica plant": water-heater.md
-      - "Tutorial: a Fortran solver": film.md
-      - "Tutorial: a Python environment": own-task.md
       - Task files: task-files.md
       - FMUs: fmu.md
       - OpenFOAM cases: openfoam.md
       - Solvers in C and Fortran: solvers.md
-      - Gymnasium environments: environments.md
-  - Design and check: designing.md
+      - Python environments: environments.md
+      - Design and check a task: designing.md
   - Train:
       - Choosing algorithm, ranks and budget: choosing.md
       - Learning from hundreds of steps: model-based.md
       - SAC for slow simulators: sac.md
       - PPO and A2C: algorithms.md
       - Starting from your controller: base-controller.md
-      - Limiting how fast actions change: rate-limits.md
       - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md
-      - From stable-baselines3 or CleanRL: from-sb3.md
   - Judge and deploy:
       - Monitoring and analysis: analysis.md
       - Evaluation: using-a-policy.md
-      - Export: export.md
       - Trusting a controller: trust.md
+      - Export: export.md
   - Run on a cluster:
       - Clusters: clusters.md
       - Fault tolerance: fault-tolerance.md
-  - Troubleshooting: troubleshooting.md
+      - Gossip: gossip.md
+      - Troubleshooting: troubleshooting.md
   - Results:
-      - Summary: results/index.md
-      - Real plants: results/plants.md
+      - Plants: results/plants.md
       - Task suite: results/suite.md
-      - Budgets and the choice of algorithm: results/budgets.md
-      - Heuristics: results/heuristics.md
-      - Time to a policy: results/time-to-policy.md
-      - SAC: results/sac.md
-      - Atari: results/atari.md
-      - Gossip vs. all-reduce: results/gossip-vs-allreduce.md
-      - Scaling: results/scaling.md
-      - Speed: results/speed.md
-      - Reliability: results/reliability.md
+      - Gossip and all-reduce: results/gossip.md
+      - Speed and reliability: results/speed.md
   - Reference:
       - Configuration: reference/configuration.md
       - Metrics: reference/metrics.md
@@ -72,10 +61,6 @@ nav:
       - File formats: reference/formats.md
       - Edge cases: reference/edge-cases.md
       - Compatibility and limits: compatibility.md
-      - Gossip library: library.md
-      - Glossary: glossary.md
-  - Project:
-      - How gossip works: design.md
       - Developing: developing.md
 markdown_extensions:
   - admonition

@@ -26,7 +26,7 @@ from gala_mpi.runs.schema import READING, TABLES
 from gala_mpi.settings.files import load_preset
 from gala_mpi.settings.spellings import ALIASES
 
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "benchmarks").rglob("*.md")])
 # Options of others' programs.
 OTHERS = {
     *("array", "backend-store-uri", "bind-to", "cpu-bind", "cpus-per-task", "dependency", "enable-recovery"),
@@ -212,7 +212,7 @@ def test_every_message_of_the_troubleshooting_page_is_one() -> None:
 @pytest.mark.parametrize(
     ("file", "row"),
     [
-        ("docs/design.md", r"^\| `([a-z][a-z0-9-]+)` \|"),
+        ("docs/gossip.md", r"^\| `([a-z][a-z0-9-]+)` \|"),
         ("gala_mpi/gossip/topology.py", r"^    ([a-z][a-z0-9-]+) {2,}"),
     ],
 )
@@ -277,12 +277,13 @@ DESCRIBES = {
     "cylinder.md": ("gala_mpi/plants/**/*.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "edge-cases.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
+    "environments.md": ("gala_mpi/envs/*.py", "gala_mpi/runs/schema.py"),
     "export.md": (
         "gala_mpi/export/*.py",
         "gala_mpi/export/templates/*.f90.in",
         "gala_mpi/signals.py",
     ),
-    "fault-tolerance.md": ("gala_mpi/train/callbacks.py",),
+    "fault-tolerance.md": ("gala_mpi/train/callbacks.py", "gala_mpi/plants/task_file.py"),
     "fmu.md": ("gala_mpi/plants/**/*.py",),
     "formats.md": (
         "gala_mpi/export/*.py",
@@ -292,12 +293,11 @@ DESCRIBES = {
         "gala_mpi/runs/datasets/minari_reader.py",
         "gala_mpi/runs/json_files.py",
     ),
-    "library.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
+    "gossip.md": ("gala_mpi/gossip/gossip.py", "gala_mpi/gossip/node_gossip.py"),
     "openfoam.md": ("gala_mpi/plants/**/*.py",),
     "model-based.md": ("gala_mpi/learning/model_based/*.py",),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/evaluation/*.py"),
     "sac.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
-    "simulators.md": ("gala_mpi/envs/*.py", "gala_mpi/plants/task_file.py", "gala_mpi/runs/schema.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/plants/**/*.py",),
     "trust.md": ("gala_mpi/plants/task_file.py",),
@@ -312,20 +312,23 @@ DESCRIBES = {
 # Names that Gymnasium, Minari, Linux and the schedulers define.
 FOREIGN = {"render_mode", "rgb_array", "reward_threshold", "slurm_job_id", "cray_shasta", "pbs_tmrsh"}
 FOREIGN |= {"is_success", "possible_agents", "env_spec"}
+# The last section of settings.md, whose names are those of other libraries.
+OTHER_LIBRARIES = "## Coming from stable-baselines3"
 
 
-# The names in from-sb3.md are those of other libraries.
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "from-sb3.md"], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_name_with_an_underscore_is_defined(page: Path) -> None:
     known = FOREIGN | {"gala_mpi", "gala_analysis"} | defined_under(*DESCRIBES.get(page.name, ()))
     known |= {column.name for table in TABLES for column in table.columns}
     known |= {option.replace("-", "_") for option in options_of("train")}
-    unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", page.read_text("utf-8"))) - known
+    text = page.read_text("utf-8").partition(OTHER_LIBRARIES)[0]
+    unknown = set(re.findall(r"`(_?[a-z]+(?:_[a-z]+)+)`", text)) - known
     assert not unknown, f"{page} names what its code does not define (see DESCRIBES): {unknown}"
 
 
 def test_the_preset_for_users_of_stable_baselines3_is_classic_ppo_with_their_batch(tmp_path: Path) -> None:
-    (text,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs" / "from-sb3.md").read_text("utf-8"), flags=re.S)
+    section = (ROOT / "docs" / "settings.md").read_text("utf-8").partition(OTHER_LIBRARIES)[2]
+    (text,) = re.findall(r"```toml\n(.*?)```", section, flags=re.S)
     (tmp_path / "sb3.toml").write_text(text)
     config = load_preset(str(tmp_path / "sb3.toml"))
     learner = config.learner
@@ -337,11 +340,11 @@ def test_every_counter_that_the_library_page_names_exists() -> None:
     # Not imported: that would start MPI.
     code = (ROOT / "gala_mpi" / "gossip" / "traffic.py").read_text("utf-8")
     names = set(re.findall(r"^    (\w+): (?:int|float) =", code.partition("class ExchangeCounters")[2], flags=re.M))
-    text = (ROOT / "docs" / "library.md").read_text("utf-8").partition("`gossip.counters`")[2].partition("\n\n")[0]
+    text = (ROOT / "docs" / "gossip.md").read_text("utf-8").partition("`gossip.counters`")[2].partition("\n\n")[0]
     named = set(re.findall(r"`(\w+)`", text))
-    assert named, "docs/library.md no longer lists counters after `gossip.counters`"
+    assert named, "docs/gossip.md no longer lists counters after `gossip.counters`"
     unknown = named - names
-    assert not unknown, f"docs/library.md names counters that ExchangeCounters lacks: {unknown}"
+    assert not unknown, f"docs/gossip.md names counters that ExchangeCounters lacks: {unknown}"
 
 
 def test_the_reference_has_every_public_name_and_no_other() -> None:

@@ -24,7 +24,7 @@ from suite.jobs import make_runs, our_version
 from suite.results import Run, read
 
 RESULTS = ROOT / "benchmarks" / "results"
-PAGE = ROOT / "docs" / "results" / "heuristics.md"
+PAGE = ROOT / "benchmarks" / "learning" / "heuristics.md"
 
 
 def options() -> argparse.ArgumentParser:
@@ -33,7 +33,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("algorithm", nargs="?", choices=algorithms(), help="whose missing runs to make")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="these ablations, in this order")
     parser.add_argument("--results", type=Path, default=RESULTS, help="the folder of the raw files")
-    parser.add_argument("--page", action="store_true", help="write the table into the manual")
+    parser.add_argument("--page", action="store_true", help="write the table into heuristics.md")
     return parser
 
 

@@ -24,7 +24,7 @@ from suite.tables.common import markdown, published, raw_file
 from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
 
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", *sorted(DOCS.glob("*.md")), *sorted(DOCS.glob("results/*.md"))]
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted((ROOT / "benchmarks").rglob("*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
@@ -49,7 +49,7 @@ def headline() -> str:
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[Time to solve Pendulum](docs/results/time-to-policy.md) with 8 simulators, at 1 s a step",
+            "[Time to solve Pendulum](docs/results/plants.md#time-to-a-policy) with 8 simulators, at 1 s a step",
             *times.race("pendulum"),
         ],
     ]
@@ -90,7 +90,6 @@ GENERATED: dict[str, Callable[[], str]] = {
     "base controller": guides.base_controller_table,
     "chain of jobs": guides.chain_table,
     "history": guides.history_table,
-    "rate limit": guides.rate_limit_table,
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
     "Pong": games.pong_curves_table,

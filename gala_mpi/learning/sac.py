@@ -45,7 +45,7 @@ LONGEST_HORIZON = 1000
 class SACHeuristics:
     """Where this SAC departs from the paper's, with each reason and the value that switches it off. No flag sets them.
 
-    docs/results/heuristics.md has their measured effects.
+    benchmarks/learning/heuristics.md has their measured effects.
     """
 
     layer_norms: bool = True

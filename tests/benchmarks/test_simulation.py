@@ -141,7 +141,7 @@ def test_what_is_drawn_is_what_was_measured_and_what_holds_ranks_up() -> None:
 def test_the_page_has_the_efficiencies_of_the_raw_file():
     entries = json.loads((ROOT / "benchmarks" / "results" / "scaling.json").read_text())["simulated"]
     shares = {(one["ranks"], one["straggling"], one["exchange"]): one["efficiency"] for one in entries}
-    page = (ROOT / "docs" / "results" / "scaling.md").read_text("utf-8")
+    page = (ROOT / "benchmarks" / "README.md").read_text("utf-8")
     for ranks in (128, 1024, 4096):
         cells = [f"{shares[ranks, kind, how]:.0%}" for kind in ("free", "pauses") for how in ("gossip", "allreduce")]
         assert f"| {ranks:,} | {' | '.join(cells)} |" in page

@@ -17,7 +17,8 @@ from gymnasium.envs import registration
 
 import gala_mpi
 
-PAGE = (ROOT / "docs" / "own-task.md").read_text("utf-8")
+# The example with which the page begins.
+PAGE = (ROOT / "docs" / "environments.md").read_text("utf-8").partition("## Choosing an environment")[0]
 # In place of the page's: four updates, by which the policy does not yet play well, but does not stand still either.
 STEPS = "8192"
 GAME = 50

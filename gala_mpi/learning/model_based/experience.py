@@ -20,7 +20,7 @@ from gala_mpi.learning.policies.running_statistics import LEAST_CHANGE
 class ModelHeuristics:
     """Choices about the model, its rollouts and caution, with each reason and the value that switches it off.
 
-    No flag sets them, and docs/results/heuristics.md has their effects. Costs are in deviations of the rewards.
+    No flag sets them, and benchmarks/learning/heuristics.md has their effects. Costs are in deviations of the rewards.
     """
 
     flexibilities: tuple[float, ...] = (0.0, 0.5, 1.0)

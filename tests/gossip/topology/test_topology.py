@@ -480,7 +480,7 @@ def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_topology_that_is_a_function_of_the_update() -> None:
-    text = (Path(__file__).parents[3] / "docs" / "library.md").read_text("utf-8")
+    text = (Path(__file__).parents[3] / "docs" / "gossip.md").read_text("utf-8")
     block = re.match(r"( {4}.*\n|\n)+", text[text.index("    def edges(update):") :])
     assert block is not None
     example = textwrap.dedent(block[0])

@@ -147,7 +147,7 @@ ABLATIONS = [
     ),
     Ablation(
         "relayed gradients",
-        "The ranks of a node learn much as one large batch would; [also measured on 32](suite.md#relayed-gradients).",
+        "The ranks of a node learn much as one large batch would.",
         "gantry",
         settings={"relay_gradients": False},
         given=SMALL_SHARES,

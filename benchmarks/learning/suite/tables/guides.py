@@ -42,13 +42,6 @@ def history_table() -> str:
     return markdown(["SAC on Pendulum, 8,000 steps", "Greedy returns of seeds 1 to 3"], rows)
 
 
-def rate_limit_table() -> str:
-    """Tabulate every learner's returns on the heater under a rate limit."""
-    groups = grouped(raw_file("rate-limit"), "label").values()
-    rows = [[runs[0].label, f"{runs[0].budget:,}", list_returns(runs, ",.0f")] for runs in groups]
-    return markdown(["Learner", "Steps", "Returns"], rows)
-
-
 def disturbances_table() -> str:
     """Tabulate the water heater's costs under disturbances, after training with and without them."""
     rows = []
