@@ -34,7 +34,6 @@ nav:
       - Learning from hundreds of steps: model-based.md
       - SAC for slow simulators: sac.md
       - PPO and A2C: algorithms.md
-      - Starting from your controller: base-controller.md
       - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md
@@ -59,7 +58,6 @@ nav:
       - Exit codes: reference/exit-codes.md
       - Public names: reference/library.md
       - File formats: reference/formats.md
-      - Edge cases: reference/edge-cases.md
       - Compatibility and limits: compatibility.md
       - Developing: developing.md
 markdown_extensions:

@@ -272,11 +272,10 @@ def test_every_column_that_a_page_names_exists() -> None:
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
     "analysis.md": ("gala_mpi/train/resources.py", "gala_mpi/train/recording.py", "analysis/**/*.py"),
-    "base-controller.md": ("gala_mpi/control/*.py", "gala_mpi/evaluation/api.py"),
     "clusters.md": ("jobs/*.sh",),
     "cylinder.md": ("gala_mpi/plants/**/*.py",),
+    "designing.md": ("gala_mpi/evaluation/api.py",),
     "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
-    "edge-cases.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
     "environments.md": ("gala_mpi/envs/*.py", "gala_mpi/runs/schema.py"),
     "export.md": (
         "gala_mpi/export/*.py",

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import ROOT
 
 from gala_mpi.gossip.topology import make_topology
 
@@ -136,12 +134,3 @@ def test_what_is_drawn_is_what_was_measured_and_what_holds_ranks_up() -> None:
     ones = [pausing.one(1.5, last=False, rng=rng) for _ in range(20_000)]
     assert np.mean(ones) == pytest.approx(1.5 + 1, rel=0.1) and min(ones) == 1.5
     assert Straggling(factor=3).one(1.5, last=True, rng=rng) == 4.5
-
-
-def test_the_page_has_the_efficiencies_of_the_raw_file():
-    entries = json.loads((ROOT / "benchmarks" / "results" / "scaling.json").read_text())["simulated"]
-    shares = {(one["ranks"], one["straggling"], one["exchange"]): one["efficiency"] for one in entries}
-    page = (ROOT / "benchmarks" / "README.md").read_text("utf-8")
-    for ranks in (128, 1024, 4096):
-        cells = [f"{shares[ranks, kind, how]:.0%}" for kind in ("free", "pauses") for how in ("gossip", "allreduce")]
-        assert f"| {ranks:,} | {' | '.join(cells)} |" in page

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from suite.results import RESULTS
-from suite.tables.common import grouped, list_returns, markdown, published, raw_file
+from suite.tables.common import grouped, list_returns, markdown, raw_file
 
 # The measure of each column.
 DISTURBANCES = {
@@ -13,27 +13,6 @@ DISTURBANCES = {
     "Actions 1 period late": "actions 1 period late",
     "Actuator at 80 %": "actuators at 80 %",
 }
-
-
-def base_controller_table() -> str:
-    """Tabulate the vessel's returns with and without its PI controller as the base."""
-    rows = []
-    for algorithm in ("ppo", "sac"):
-        based = published("base-controller", algorithm=algorithm, base_controller="vessel.controllers:PI")
-        plain = published("base-controller", algorithm=algorithm, base_controller=None)
-        title = f"{algorithm.upper()}, {round(based[0].steps, -1):,} steps"
-        rows.append([title, list_returns(based, ".2f"), list_returns(plain, ".2f")])
-    return markdown(["Learner", "From the PI controller", "From scratch"], rows)
-
-
-def chain_table() -> str:
-    """Tabulate the vessel's returns after one start, and after a chain of short ones."""
-    labels = ["One start", "The chain"]
-    rows = [
-        [str(ranks), *(list_returns(published("chain", ranks=ranks, label=label), ".2f") for label in labels)]
-        for ranks in (1, 2)
-    ]
-    return markdown(["Ranks", *labels], rows)
 
 
 def history_table() -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from statistics import median
@@ -79,13 +78,6 @@ PEER_SAC = Side("suite-sac-long", f"{STABLE_BASELINES} SAC")
 PEER_SHORT_SAC = Side("suite-sac", f"{STABLE_BASELINES} SAC")
 PEER_DROQ = Side("suite-droq", DROQ)
 
-# The task, the label and the budget's factor of each row.
-FILM_RUNS = {
-    "50,000": ("film", "ppo", 1.0),
-    "200,000": ("film", "ppo", 4.0),
-    "50,000, an agent for each jet": ("filmagents", "default", 1.0),
-    "50,000, an agent for each jet, lambda 0.9": ("filmagents", "agents", 1.0),
-}
 MUJOCO = {"hopper": "Hopper", "walker": "Walker2d", "halfcheetah": "HalfCheetah"}
 # Means of ten seeds; docs/results/plants.md has the sources.
 PUBLISHED = {"SimbaV2": (1050, 601, 5887), "CrossQ": (1421, 1096, 6345), "DR.Q": (1987, 1658, 8114)}
@@ -160,22 +152,6 @@ def best_of(*sides: Side) -> str:
     """Return the IQM over the continuous held-out tasks of the best median that any of `sides` has on each."""
     tasks = zip(*(side.scores(CONTINUOUS) for side in sides), strict=True)
     return aggregate([[max(map(median, task))] for task in tasks])
-
-
-def interval(side: Side) -> str:
-    """Return the interval of the interquartile mean over the continuous held-out tasks."""
-    return aggregate(side.scores(CONTINUOUS)).partition("(")[2].rstrip(")")
-
-
-def film_table() -> str:
-    """Tabulate the shares of the film's uncontrolled cost that PPO leaves, also with an agent for each jet."""
-    runs = raw_file("budgets") + raw_file("suite-film-agents")
-    rows = []
-    for title, (task, label, factor) in FILM_RUNS.items():
-        own = matching(runs, task=task, label=label, budget_factor=factor)
-        shares = [100 * (run.mean_return or math.nan) / TASKS["film"].baseline for run in own]
-        rows.append([title, "; ".join(f"{share:.1f} %" for share in shares)])
-    return markdown(["The default PPO, with so many steps of the solver", "Seeds 1 to 3"], rows)
 
 
 def mujoco_table() -> str:
