@@ -24,7 +24,7 @@ from suite.tables.common import markdown, published, raw_file
 from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
 
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", *sorted(DOCS.glob("*.md")), *sorted(DOCS.glob("results/*.md"))]
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted((ROOT / "benchmarks").rglob("*.md"))]
 MARKED = re.compile(
     r"(?P<comment><!-- generated: (?P<name>[^>]+?) -->(?:\n\n)?)"
     r"(?:\|.*(?:\n\|.*)*|-?\d+\.\d+(?: to -?\d+\.\d+)?)?"
@@ -49,7 +49,7 @@ def headline() -> str:
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[Time to solve Pendulum](docs/results/time-to-policy.md) with 8 simulators, at 1 s a step",
+            "[Time to solve Pendulum](docs/results/plants.md#time-to-a-policy) with 8 simulators, at 1 s a step",
             *times.race("pendulum"),
         ],
     ]
@@ -69,28 +69,19 @@ GENERATED: dict[str, Callable[[], str]] = {
     "model-based, ranks": scores.model_based_ranks_table,
     "model-based, longer film": partial(scores.LONGER_MODEL_BASED.score_range, "film"),
     "SAC": scores.sac_table,
-    "SAC's interval": partial(scores.interval, scores.SAC_ON_8),
     "peers, held out": scores.peers_table,
-    "peer's SAC, film": partial(PEER_SAC.score_range, "film"),
-    "peer's PPO, continuous": partial(PEER_PPO.iqm, CONTINUOUS),
     "PPO, continuous": partial(PPO.iqm, CONTINUOUS),
-    "PPO on 8, continuous": partial(PPO_ON_8.iqm, CONTINUOUS),
-    "best of stable-baselines3": partial(scores.best_of, PEER_PPO, PEER_SAC),
     "best of all peers": partial(scores.best_of, PEER_PPO, PEER_SAC, PEER_DROQ),
     "time": times.time_table,
     "time, straggler": times.straggler_table,
     "plants": lambda: plants.plants_table(raw_file("plants")),
     "meshes": guides.meshes_table,
-    "film": scores.film_table,
     "SAC, MuJoCo": scores.mujoco_table,
     "auto": budgets.auto_table,
     "four times": budgets.long_table,
     "hand-over": budgets.hand_over_gain,
     "imagined steps": guides.imagination_lead,
-    "base controller": guides.base_controller_table,
-    "chain of jobs": guides.chain_table,
     "history": guides.history_table,
-    "rate limit": guides.rate_limit_table,
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
     "Pong": games.pong_curves_table,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from suite.results import RESULTS
-from suite.tables.common import grouped, list_returns, markdown, published, raw_file
+from suite.tables.common import grouped, list_returns, markdown, raw_file
 
 # The measure of each column.
 DISTURBANCES = {
@@ -15,38 +15,10 @@ DISTURBANCES = {
 }
 
 
-def base_controller_table() -> str:
-    """Tabulate the vessel's returns with and without its PI controller as the base."""
-    rows = []
-    for algorithm in ("ppo", "sac"):
-        based = published("base-controller", algorithm=algorithm, base_controller="vessel.controllers:PI")
-        plain = published("base-controller", algorithm=algorithm, base_controller=None)
-        title = f"{algorithm.upper()}, {round(based[0].steps, -1):,} steps"
-        rows.append([title, list_returns(based, ".2f"), list_returns(plain, ".2f")])
-    return markdown(["Learner", "From the PI controller", "From scratch"], rows)
-
-
-def chain_table() -> str:
-    """Tabulate the vessel's returns after one start, and after a chain of short ones."""
-    labels = ["One start", "The chain"]
-    rows = [
-        [str(ranks), *(list_returns(published("chain", ranks=ranks, label=label), ".2f") for label in labels)]
-        for ranks in (1, 2)
-    ]
-    return markdown(["Ranks", *labels], rows)
-
-
 def history_table() -> str:
     """Tabulate SAC's returns on a pendulum whose velocity is hidden."""
     rows = [[runs[0].label, list_returns(runs, ",.0f")] for runs in grouped(raw_file("history"), "label").values()]
     return markdown(["SAC on Pendulum, 8,000 steps", "Greedy returns of seeds 1 to 3"], rows)
-
-
-def rate_limit_table() -> str:
-    """Tabulate every learner's returns on the heater under a rate limit."""
-    groups = grouped(raw_file("rate-limit"), "label").values()
-    rows = [[runs[0].label, f"{runs[0].budget:,}", list_returns(runs, ",.0f")] for runs in groups]
-    return markdown(["Learner", "Steps", "Returns"], rows)
 
 
 def disturbances_table() -> str:
