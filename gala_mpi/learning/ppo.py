@@ -157,7 +157,8 @@ class PPO(OnPolicy):
         window = self.collector.transitions(0, self.settings.rollout_steps)
         for epoch in range(self.settings.epochs):
             if self.settings.interleave or epoch == 0:
-                self._begin_epoch(window)
+                # Until the first step the parameters are those of the rollout.
+                self._begin_epoch(window, estimate=epoch > 0)
             for rows in self._draw_minibatches():
                 if self._descend(self._gradient(rows), last=self.context.loop.should_stop()):
                     return
@@ -191,10 +192,10 @@ class PPO(OnPolicy):
 
     # Parameters that are not finite are the exchange's to deal with.
     @np.errstate(all="ignore")
-    def _begin_epoch(self, window: Transitions) -> None:
-        """Compute the returns and advantages of a window."""
+    def _begin_epoch(self, window: Transitions, *, estimate: bool = True) -> None:
+        """Compute the returns and advantages of a window, from a new `estimate` of its values or the rollout's."""
         engine = self.collector.rereading
-        if self.settings.interleave:
+        if estimate:
             values = engine.estimate_values(window.observations, window.states, window.begins)
         else:
             values = as_column(torch.cat((engine.taken()[1], engine.last_values[None])))

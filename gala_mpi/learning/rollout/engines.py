@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -236,7 +237,8 @@ class Recomputation(Engine):
             self._policy.inputs.write(observations.contiguous(), inputs)
         else:
             inputs = self._policy.inputs.of(observations)
-        with torch.autocast(self._device.type, self._precision, enabled=self._precision != torch.float32):
+        exact = self._precision == torch.float32
+        with nullcontext() if exact else torch.autocast(self._device.type, self._precision):
             features: torch.Tensor = self._policy.body(inputs)
         return features.to(torch.float32)
 
@@ -300,20 +302,32 @@ class Recomputation(Engine):
             begins: Where episodes begin.
             rows: Indices (...) among the S * N. With a core, each column of (L, n) is consecutive steps.
         """
-        chosen = observations.flatten(0, 1).index_select(0, rows.flatten())
-        features = self._features(chosen)
+        features = self._features_of_rows(observations, rows.flatten())
         if core := self._policy.core:
             first_states = states.flatten(0, 1)[rows[0]]
             sequences = features.view(*rows.shape, -1)
             features = unroll(core, sequences, first_states, begins.flatten(0, 1)[rows]).flatten(0, 1)
         outputs, values = self._policy.judge(features)
-        return self._policy.allowed(outputs, chosen).view(*rows.shape, -1), values.view(rows.shape)
+        if self._policy.masked:
+            outputs = self._policy.allowed(outputs, observations.flatten(0, 1)[rows.flatten()])
+        return outputs.view(*rows.shape, -1), values.view(rows.shape)
+
+    def _features_of_rows(self, observations: torch.Tensor, rows: torch.Tensor, most: int = 0) -> torch.Tensor:
+        """Return the features (n, F) of some `rows` (n,) of observations (S, N, ...), all or the `most` at once."""
+        steps, count = observations.shape[:2]
+        # The sparse path costs by what differs from the row before, which is least along a simulator's steps.
+        order = (rows % count * steps + rows // count).argsort() if self._may_skip else None
+        parts = (rows if order is None else rows[order]).split(most or len(rows))  # type: ignore[no-untyped-call]
+        computed = [self._features(observations.flatten(0, 1).index_select(0, part)) for part in parts]
+        features = torch.cat(computed) if len(computed) > 1 else computed[0]
+        return features if order is None else features.index_select(0, order.argsort())
 
     @torch.no_grad()
     def estimate_values(self, observations: Column, states: Column, begins: Column) -> Column:
         """Return the values (S, N) of all rows of columns like `seen`. A core is unrolled from the first state."""
-        parts = torch.split(torch.as_tensor(observations).flatten(0, 1), ROWS_AT_ONCE)
-        features = torch.cat([self._features(part) for part in parts]).view(*observations.shape[:2], -1)
+        steps, count = observations.shape[:2]
+        rows = torch.arange(steps * count, device=self._device)
+        features = self._features_of_rows(torch.as_tensor(observations), rows, ROWS_AT_ONCE).view(steps, count, -1)
         if core := self._policy.core:
             features = unroll(core, features, torch.as_tensor(states[0]), torch.as_tensor(begins))
         return as_column(self._policy.judge(features.flatten(0, 1))[1].contiguous().view(features.shape[:2]))
