@@ -133,6 +133,7 @@ class Remembering:
         self.observations = simulators.observations
         self.actions = simulators.actions
         self.groups = simulators.groups
+        self.chain = simulators.chain
         self.rows = simulators.rows
         self.shown = []
         self.steps = []
