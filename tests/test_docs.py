@@ -365,7 +365,7 @@ def test_the_job_of_the_guide_is_checked_as_it_says(tmp_path: Path, monkeypatch:
     Path("solver").touch(0o755)
     (batch,) = re.findall(r"(?m)^batch: .*", text)
     printed = dry_run.report(checked.split())
-    (choice,) = re.findall(r"(?m)^auto: .*", text)
+    (choice,) = re.findall(r"(?m)^auto: model-based.*", text)
     assert batch in printed and choice in printed and "warning:" not in printed
     assert "warning:" in dry_run.report(checked.replace("10k", "2k").split())
     assert "warning:" not in dry_run.report([*trial.split(), "--dry-run"])

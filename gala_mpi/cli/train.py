@@ -16,7 +16,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.mpi.collective import leave
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import ALGORITHMS, AUTO, foreign_settings, spec_for
+from gala_mpi.settings.algorithms import ALGORITHMS, AUTO, MODEL_BASED, foreign_settings, spec_for
 from gala_mpi.settings.environment import named_environment
 from gala_mpi.settings.files import default_preset, load_preset
 from gala_mpi.settings.resolve import with_file
@@ -114,9 +114,9 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
     algorithm = given.get("algorithm")
     is_default_auto = algorithm is None and "preset" not in given and named_environment(given).chooses_algorithm
     if algorithm == AUTO or is_default_auto:
-        about, texts = defaults({**given, "algorithm": "ppo"})
+        about, texts = defaults({**given, "algorithm": MODEL_BASED})
         about += "\nIf auto chooses another algorithm, its preset applies; --dry-run shows that."
-        return about, texts | {"algorithm": AUTO, "total_steps": "from the time of a step"}
+        return about, texts | {"algorithm": AUTO}
     if "preset" in given:
         return f"The defaults are those of the preset {given['preset']}.", _preset_defaults(given["preset"])
     preset = default_preset(given)
@@ -199,10 +199,10 @@ def run(
         callbacks: Further callbacks of this rank.
     """
     # The help needs none of these.
-    from gala_mpi.train.auto import read_or_open
+    from gala_mpi.train.auto import read_run
     from gala_mpi.train.launch import Launch
 
-    started = Launch(lambda: read_or_open(flags(args), comm.size), stop, at_end, callbacks)
+    started = Launch(lambda: read_run(flags(args), comm.size), stop, at_end, callbacks)
     code = started.run(comm, Watchdog(f"[{comm.rank}/{comm.size}]"))
     if started.result is not None and started.result.lost:
         restore_exit()

@@ -37,6 +37,7 @@ from gala_mpi.runs.checkpoint import (
 )
 from gala_mpi.runs.evaluations import DEFEATS
 from gala_mpi.runs.outcome import is_final
+from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.runs.stored_settings import evaluates
 from gala_mpi.settings import TrainConfig
 from gala_mpi.units import format_count
@@ -60,6 +61,7 @@ class Learned:
         moments: The statistics by which it sees and learns, if there are any.
         is_trained: Whether an optimiser has changed it, in this run or in the one of --init-from.
         reason: Why it is the run's policy although there is a newer one, as a clause; otherwise empty.
+        earlier_config: The settings under which it was learned, if the run has been handed over to SAC since.
     """
 
     name: str
@@ -68,6 +70,13 @@ class Learned:
     moments: Moments
     is_trained: bool = True
     reason: str = ""
+    earlier_config: TrainConfig | None = None
+
+    def adapt(self, config: TrainConfig) -> TrainConfig:
+        """Give the run's settings the network and the learner that this policy has."""
+        if self.earlier_config is None:
+            return config
+        return replace(config, policy=self.earlier_config.policy, learner=self.earlier_config.learner)
 
     @classmethod
     def from_tensors(cls, stored: Tensors, name: str = "the policy", update: int = 0) -> Learned:
@@ -90,13 +99,15 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
             choice = choose(run)
             policies += [replace(one, reason=choice.reason) for one in find(run, [choice.policy], config)]
         elif name == MEAN:
-            policies.append(_read_mean(run, members))
+            policies.append(_read_mean(run, members, config))
         elif name == BEST_ONE:
-            policies.append(_read_best(run, members))
+            policies.append(_read_best(run, members, config))
         elif name == MEMBERS:
-            policies += [_learned(f"rank {one.facts.rank}", one) for one in _read_each_newest(run, members)]
+            policies += [
+                _learned(run, f"rank {one.facts.rank}", one, config) for one in _read_each_newest(run, members)
+            ]
         else:
-            policies.append(_read_rank(run, name))
+            policies.append(_read_rank(run, name, config))
     return [replace(one, is_trained=True) for one in policies] if config.run.init_from else policies
 
 
@@ -132,17 +143,17 @@ def _is_no_control(baseline: str) -> bool:
     return numbers is not None and not any(numbers)
 
 
-def _read_rank(run: Path, name: str) -> Learned:
+def _read_rank(run: Path, name: str, config: TrainConfig) -> Learned:
     ranks = ranks_with_checkpoints(run)
     if not name.isdecimal() or int(name) not in ranks:
         raise ConfigError("policy", name, f"{ALLOWED} from 0 to {ranks[-1]}")
     checkpoint = read_newest(run, int(name))
     if checkpoint is None:
         raise ConfigError.because("policy", f"rank {name} has no checkpoint that can be used; choose another rank")
-    return _learned(f"rank {name}", checkpoint)
+    return _learned(run, f"rank {name}", checkpoint, config)
 
 
-def _read_mean(run: Path, members: list[CheckpointMetadata]) -> Learned:
+def _read_mean(run: Path, members: list[CheckpointMetadata], config: TrainConfig) -> Learned:
     """Average the ranks' newest parameters, in float64 until the end, and merge their statistics.
 
     Ranks whose newest checkpoint is older than others' are left out: policies of different times have no centre.
@@ -155,11 +166,14 @@ def _read_mean(run: Path, members: list[CheckpointMetadata]) -> Learned:
         one for one in members if one.time_s >= newest_s - TOGETHER_S or (one.segment == segment and is_final(run, one))
     ]
     together = [one for one in together if one.update] or together
+    # Just after a hand-over some ranks may have only the networks of the algorithm before.
+    algorithm = max(together, key=lambda one: one.segment).algorithm
+    together = [one for one in together if one.algorithm == algorithm]
     sums: dict[str, npt.NDArray[np.float64]] = {}
     parts: list[Learned] = []
     # One at a time: there may be many.
     for checkpoint in _read_each_newest(run, together):
-        one = _learned(f"rank {checkpoint.facts.rank}", checkpoint)
+        one = _learned(run, f"rank {checkpoint.facts.rank}", checkpoint, config)
         for name, value in one.tensors.items():
             sums[name] = sums.get(name, 0.0) + value.astype(np.float64)
         parts.append(replace(one, tensors={}))
@@ -170,21 +184,26 @@ def _read_mean(run: Path, members: list[CheckpointMetadata]) -> Learned:
         tensors={name: (total / count).astype(np.float32) for name, total in sums.items()},
         moments=merge(np.array([one.moments for one in parts]), np.full(count, 1 / count)),
         is_trained=any(one.is_trained for one in parts),
+        earlier_config=parts[0].earlier_config,
     )
 
 
-def _read_best(run: Path, members: list[CheckpointMetadata]) -> Learned:
+def _read_best(run: Path, members: list[CheckpointMetadata], config: TrainConfig) -> Learned:
     """Read the policy that had the best mean return in training, over all ranks."""
     for path, _ in list_best(run, members):
         if (checkpoint := read_usable(run, path)) is not None:
-            return _learned(f"{BEST_ONE} (rank {checkpoint.facts.rank})", checkpoint)
+            return _learned(run, f"{BEST_ONE} (rank {checkpoint.facts.rank})", checkpoint, config)
     needed = "an evaluation" if evaluates(max(members, key=lambda one: one.segment).config) else "enough episodes"
     reason = f"no rank has finished {needed} to have a best checkpoint; use {MEAN} or the number of a rank"
     raise ConfigError.because("policy", reason)
 
 
-def _learned(name: str, checkpoint: Checkpoint) -> Learned:
-    return Learned.from_tensors(checkpoint.tensors, name, checkpoint.facts.update)
+def _learned(run: Path, name: str, checkpoint: Checkpoint, config: TrainConfig) -> Learned:
+    facts = checkpoint.facts
+    learned = Learned.from_tensors(checkpoint.tensors, name, facts.update)
+    if config.run.hands_over and facts.algorithm != config.learner.algorithm:
+        return replace(learned, earlier_config=saved_config(run, "RUN", facts.segment))
+    return learned
 
 
 def _read_each_newest(run: Path, members: Sequence[CheckpointMetadata]) -> Iterator[Checkpoint]:

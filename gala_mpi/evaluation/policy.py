@@ -180,6 +180,7 @@ def make_again(config: TrainConfig, observations: Observations, actions: Actions
     Raises:
         UsageError: The parameters are not those of this environment.
     """
+    config = learned.adapt(config)
     # An environment may have set another.
     torch.set_default_dtype(torch.float32)
     # A network of the user's may have drawn more than its parameters.

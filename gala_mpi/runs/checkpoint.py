@@ -27,7 +27,15 @@ from msgspec import Meta
 from gala_mpi.episode_means import WINDOW
 from gala_mpi.files import first_line, read_file, regular_file, sync_folder, write_file
 from gala_mpi.formats import Finite, NewerFormatError, check_format, parse_object
-from gala_mpi.runs.stored_settings import A_TASK_FILE, concealed, environment_key, plain_arguments, read_key, task_key
+from gala_mpi.runs.stored_settings import (
+    A_TASK_FILE,
+    concealed,
+    environment_key,
+    plain_arguments,
+    read_key,
+    stored_setting,
+    task_key,
+)
 from gala_mpi.settings.config import SIMULATORS
 from gala_mpi.settings.upgrade import upgrade_settings
 from gala_mpi.validation import convert
@@ -108,6 +116,11 @@ class CheckpointMetadata:
     def has_old_failure_cost(self) -> bool:
         """Whether its returns are a task file's from before format 5, in which a failure of the plant could pay."""
         return self.version < 5 and A_TASK_FILE in environment_key(self.config)
+
+    @property
+    def algorithm(self) -> object:
+        """The name of the algorithm that wrote it, unchecked. A run has two if it was handed over."""
+        return stored_setting(self.config, "learner", "algorithm")
 
     @property
     def task(self) -> str:

@@ -330,7 +330,7 @@ def _counted_steps(folder: Path, checkpoints: list[CheckpointMetadata]) -> int:
 
 def _stored_steps_count(checkpoints: list[CheckpointMetadata]) -> bool:
     """Return whether the checkpoints' algorithm learns from stored transitions. An unknown one does not."""
-    name = stored_setting(checkpoints[0].config, "learner", "algorithm") if checkpoints else None
+    name = checkpoints[0].algorithm if checkpoints else None
     return isinstance(name, str) and name in ALGORITHMS and spec_for(name).off_policy
 
 

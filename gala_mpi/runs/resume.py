@@ -100,6 +100,8 @@ class Resumption:
     """The last segment that left a checkpoint."""
     beyond_checkpoints: bool = False
     """Whether the counts include steps that were stored after the checkpoints."""
+    is_handed_over: bool = False
+    """Whether `learner` is of the algorithm before a hand-over. Then only the counters go on, and no tensor."""
 
     @property
     def current(self) -> bool:

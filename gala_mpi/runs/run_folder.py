@@ -11,6 +11,7 @@
     warnings/               those that came after a rank had closed its metrics, and those of evaluations
     baselines.json          evaluations against baselines; also stress.json and conditions.json (see `evaluations`)
     solver-steps/           the steps at which an FMU has converged
+    goals/                  the prices of a task's set points and limits
     .warned-of-*            empty; made by the first rank of a start that gives some warning
     lease.json              whether it is running (see `lease`)
     rank-00000.h5           metrics of rank 0; segment-1/rank-00000.h5 and so on of each later segment
@@ -312,8 +313,8 @@ def read_run_id(folder: Path, setting: str = "resume") -> str:
     return identity.run_id
 
 
-def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
-    """Read the configuration of the run's last segment; None if the first start was killed before it wrote any.
+def saved_config(folder: Path, setting: str = "resume", segment: int | None = None) -> TrainConfig | None:
+    """Read the configuration of a `segment`, or the last; None if the first start was killed before it wrote any.
 
     Raises a ConfigError of the `setting` that gave the folder if it cannot be read.
     """
@@ -324,7 +325,7 @@ def saved_config(folder: Path, setting: str = "resume") -> TrainConfig | None:
         if not begun and not (folder / "checkpoints").exists():
             return None
         numbers = [number for number in begun if os.path.lexists(config_file(folder, number))]
-        path = config_file(folder, max(numbers, default=0))
+        path = config_file(folder, max(numbers, default=0) if segment is None else segment)
         text = read_file(path, CONFIG_BYTES).decode()
         document = tomllib.loads(text)
         check_format(document.get("format", 1), CONFIG_FORMAT)

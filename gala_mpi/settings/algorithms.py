@@ -21,6 +21,10 @@ from gala_mpi.settings.sections import MLP, PolicyConfig, Sections
 
 # Stands for an algorithm that is chosen before a run has any settings.
 AUTO = "auto"
+# The algorithms that it chooses among.
+PPO = "ppo"
+SAC = "sac"
+MODEL_BASED = "model-based"
 # A rank's share of --replay-batch is a multiple of this.
 BLOCK_ROWS = 32
 

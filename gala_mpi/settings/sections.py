@@ -12,7 +12,7 @@ from typing import Any, Literal
 from gala_mpi.errors import ConfigError, at_home
 from gala_mpi.settings.environment import EnvironmentConfig
 from gala_mpi.settings.learner import LearnerConfig
-from gala_mpi.settings.schema import Repeated, above_zero, at_least, fraction
+from gala_mpi.settings.schema import Repeated, Stored, above_zero, at_least, fraction
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +61,8 @@ class RunConfig:
     """Where evaluations during training run. new: on further simulators. own: on those of training, between
     their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task
     file where that is so, unless it holds starts out for evaluation; else new."""
+    hands_over: Stored[bool] = False
+    """Whether SAC goes on from the model-based learner's transitions if that one fails, as under --algorithm auto."""
 
     def __post_init__(self) -> None:
         if self.resume is not None:

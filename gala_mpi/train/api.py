@@ -14,7 +14,7 @@ from gala_mpi.errors import EXIT_ERROR, EXIT_OK, EXIT_STOPPED, UsageError
 from gala_mpi.mpi.collective import RankFailureError, alike_on_all_ranks, leave, on_all_ranks
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.auto import read_or_open
+from gala_mpi.train.auto import read_run
 from gala_mpi.train.callbacks import Callback
 from gala_mpi.train.keywords import Keywords, checked_config, stored_code
 from gala_mpi.train.launch import LATE, START_WITHIN_S, Launch
@@ -92,7 +92,7 @@ def train(
             alike_on_all_ranks(comm, lambda: (None, {"callables": keywords.names}))
             # Messages of the run meet none of the caller's.
             own = comm.Dup()
-        launch = Launch(partial(read_or_open, values, comm.size, config), stop, [], listeners, verbose)
+        launch = Launch(partial(read_run, values, comm.size, config), stop, [], listeners, verbose)
         return _judged(_run(launch, own, watchdog), launch)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ from gala_mpi.control.disturbances import disturbance_lines
 from gala_mpi.control.policy_view import limit_lines
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import MakeEnv, condition_lines
+from gala_mpi.envs.simulators import Simulators
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.effective_neighbours import effective_neighbours
 from gala_mpi.gossip.exchange import Exchange
@@ -82,8 +83,10 @@ def build_trainer(
     lease: Lease,
     watchdog: Watchdog,
     make: MakeEnv,
+    review: Callable[[Simulators], None],
     stop: StopRequest,
     user_callbacks: Sequence[Callback],
+    has_started: bool,
     verbose: bool,
 ) -> Trainer:
     """Build this rank's trainer, ready for its first update. Collective.
@@ -97,8 +100,10 @@ def build_trainer(
         lease: The lease on that folder.
         watchdog: Ends the process when a deadline passes.
         make: Makes one environment.
+        review: Sees the simulators as soon as they are made, and may raise a UsageError on all ranks.
         stop: Is set by a signal.
         user_callbacks: They are called after the built-in ones.
+        has_started: Whether they have had their `on_start`, before a hand-over.
         verbose: Whether progress is printed.
 
     Raises:
@@ -113,7 +118,7 @@ def build_trainer(
     windows = ExitStack()
     with ExitStack() as undo:
         try:
-            simulators = open_simulators(config, comm, info, make=make, threads=cores.threads, undo=undo)
+            simulators = open_simulators(config, comm, info, make=make, threads=cores.threads, review=review, undo=undo)
             config = simulators.config
             runner = on_all_ranks(
                 comm,
@@ -146,7 +151,7 @@ def build_trainer(
         callbacks.append(EvaluationOnNewSimulators(trainer, runner))
     if simulators.own is not None:
         callbacks.append(EvaluationOnOwnSimulators(trainer, simulators.own))
-    callbacks += [trainer.stages, *builtin_callbacks(trainer, verbose=verbose), *user_callbacks]
+    callbacks += [trainer.stages, *builtin_callbacks(trainer, verbose=verbose)]
     state = TrainingState(
         config=config,
         folder=info.folder,
@@ -160,7 +165,7 @@ def build_trainer(
         stopwatch=trainer.stopwatch,
         save=trainer.save,
     )
-    trainer.callbacks.connect(state, callbacks)
+    trainer.callbacks.connect(state, callbacks, user_callbacks, has_started=has_started)
     return trainer
 
 

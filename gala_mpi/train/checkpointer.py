@@ -44,6 +44,7 @@ from gala_mpi.runs.checkpoint import (
 from gala_mpi.runs.resume import Resumption
 from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.runs.stored_settings import environment_key, evaluates, task_key
+from gala_mpi.settings.algorithms import MODEL_BASED, SAC
 from gala_mpi.timing import Stopwatch
 from gala_mpi.train.rank_state import Position
 
@@ -274,18 +275,15 @@ class Checkpointer:
         """
         facts = resumption.checkpoint.facts
         learner = resumption.learner
-        for name, view in named_tensors(self._flat, self._algorithm).items():
-            view.copy_(torch.from_numpy(learner.tensors[name]))
-        restore_moments(self._moments, resumption)
-        for name, optimiser in self._algorithm.optimisers.items():
-            # Checkpoints that lack them are of RMSprop, which took one step an update.
-            optimiser.steps.fill_(int(learner.tensors.get(f"{name}.steps", learner.facts.update)))
         # Returns of another task say nothing of this one.
         task = task_key(self.identity.config)
         same = environment_key(facts.config) == environment_key(self.identity.config)
-        tensors = learner.tensors, resumption.checkpoint.tensors
-        saved = Saved(learner.facts.update, *tensors, resumption.own, same, resumption.current)
-        continues = self._algorithm.restore(saved)
+        if resumption.is_handed_over:
+            # How far the limits must be tightened says more of the plant than of the learner.
+            self._algorithm.back_off.restore(learner.tensors)
+            continues = False
+        else:
+            continues = self._restore_learner(resumption, same_environment=same)
         neighbours = {int(other): update for other, update in facts.neighbours.items()}
         self._exchange.resume_from(learner.facts.update, neighbours if resumption.own else {})
 
@@ -312,10 +310,28 @@ class Checkpointer:
         self._run_table.resume_from(resumption.agent_steps, facts.episodes, recent, not continues)
         return continues
 
+    def _restore_learner(self, resumption: Resumption, *, same_environment: bool) -> bool:
+        """Restore parameters, optimisers and the algorithm's state. Return whether the simulators continue."""
+        learner = resumption.learner
+        for name, view in named_tensors(self._flat, self._algorithm).items():
+            view.copy_(torch.from_numpy(learner.tensors[name]))
+        restore_moments(self._moments, resumption)
+        for name, optimiser in self._algorithm.optimisers.items():
+            # Checkpoints that lack them are of RMSprop, which took one step an update.
+            optimiser.steps.fill_(int(learner.tensors.get(f"{name}.steps", learner.facts.update)))
+        tensors = learner.tensors, resumption.checkpoint.tensors
+        saved = Saved(learner.facts.update, *tensors, resumption.own, same_environment, resumption.current)
+        return self._algorithm.restore(saved)
+
+
+def is_before_hand_over(checkpoint: Checkpoint, algorithm: Algorithm) -> bool:
+    """Return whether a checkpoint is of the model-based learner, in a run in which SAC has taken over since."""
+    return checkpoint.facts.algorithm == MODEL_BASED and algorithm.settings.algorithm == SAC
+
 
 def restore_moments(moments: Moments, resumption: Resumption) -> None:
     """Take over the statistics that belong to the parameters, if there are any."""
-    if moments.size:
+    if moments.size and not resumption.is_handed_over:
         moments[:] = (resumption.checkpoint if resumption.in_step else resumption.learner).tensors[MOMENTS]
 
 
@@ -349,6 +365,8 @@ def expect(
         raise CheckpointError(
             f"{checkpoint.path}: cannot be used: it belongs to another run, {checkpoint.facts.run_id[:40]}"
         )
+    if is_before_hand_over(checkpoint, algorithm):
+        return
     for name, view in named_tensors(flat, algorithm).items():
         tensor = checkpoint.tensors.get(name)
         if tensor is None or tensor.shape != tuple(view.shape) or tensor.dtype != "float32":

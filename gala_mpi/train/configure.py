@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +20,7 @@ from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import find_kind, other_kinds
 from gala_mpi.envs.making import check_environment
 from gala_mpi.errors import ConfigError, at_home, reaching
+from gala_mpi.evaluation.parameters import AUTO, find
 from gala_mpi.gossip.topology import TOPOLOGIES, make_topology
 from gala_mpi.learning.schedule import is_limited
 from gala_mpi.runs.resume import check_algorithm, check_changes
@@ -44,11 +46,15 @@ class Resolution:
         settings: Each value, with its source.
         resumed: The stored settings of the run that is resumed.
         notes: Lines for the start of the output, such as what has changed since then.
+        flags: The values of the flags or keywords that the user has given, by name.
+        candidates: Under --algorithm auto, the algorithms that the settings allow, with the chosen one first.
     """
 
     settings: SourcedSettings
     resumed: TrainConfig | None
     notes: list[str] = field(default_factory=list)
+    flags: Mapping[str, Any] = field(default_factory=dict)
+    candidates: Mapping[str, TrainConfig] = field(default_factory=dict)
 
 
 def resolve(flags: Mapping[str, Any], base: TrainConfig | None = None, size: int = 1) -> Resolution:
@@ -71,7 +77,7 @@ def read_sources(flags: Mapping[str, Any], base: TrainConfig | None) -> Resoluti
     if resumed is not None:
         # This comes before the new algorithm refuses settings that were made for the old one.
         check_algorithm(resumed.learner.algorithm, settings.values["algorithm"], flags["resume"])
-    return Resolution(settings, resumed)
+    return Resolution(settings, resumed, flags=flags)
 
 
 def learning_ranks(settings: SourcedSettings, size: int) -> int:
@@ -91,7 +97,13 @@ def saved_run(resume: Path) -> TrainConfig | None:
 
 def trained_run(init_from: Path) -> TrainConfig:
     """Read the settings of the run whose policy a new one starts from. Raises ConfigError."""
-    return trained_config(at_home("init_from", init_from), "init_from")
+    folder = at_home("init_from", init_from)
+    config = trained_config(folder, "init_from")
+    if config.run.hands_over:
+        # The policy may be from before a hand-over. If there is none, the start says so.
+        with suppress(ConfigError):
+            return find(folder, [AUTO], config)[0].adapt(config)
+    return config
 
 
 def read_settings(

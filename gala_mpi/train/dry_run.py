@@ -16,11 +16,11 @@ from gala_mpi import output
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import make_simulators
+from gala_mpi.envs.simulators import Simulators
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.effective_neighbours import effective_neighbours
 from gala_mpi.gossip.topology import find_relay_group, make_topology
-from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.runs.datasets.description import Spaces
 from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.settings import TrainConfig
@@ -29,7 +29,7 @@ from gala_mpi.settings.files import SETTINGS
 from gala_mpi.settings.resolve import for_ranks
 from gala_mpi.settings.schema import STORED, as_text, flat_values
 from gala_mpi.settings.sections import MLP, NETWORKS
-from gala_mpi.train.auto import OpenChoice, read_or_open
+from gala_mpi.train.auto import choose_again, find_unsuited, read_run
 from gala_mpi.train.configure import Resolution, ignored
 from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces, ranks_that_count
 from gala_mpi.units import steps_of_budget
@@ -38,15 +38,19 @@ from gala_mpi.user_code import SimulatorError
 
 def describe_job(flags: Mapping[str, Any], size: int) -> str:
     """Describe the run that `flags` would start on `size` ranks. Raises UsageError if it would be refused."""
-    read = read_or_open(flags, size, dry=True)
-    resolution = _decide(read) if isinstance(read, OpenChoice) else read
+    resolution = read_run(flags, size, dry=True)
     config = resolution.settings.config
     ranks = size // config.environment.ranks_per_simulator
-    resolution.notes += _check_folders(config)
+    warnings = _check_folders(config)
     done = counted_steps(config.run.resume) if config.run.resume else 0
     can_start = not find_kind(config.environment).traits.is_costly and ranks == size
+    agents = 1
     try:
-        agents = _read_spaces(resolution, ranks, done) if can_start else 1
+        if can_start:
+            with closing(_make_one(config)) as raw:
+                if unsuited := find_unsuited(resolution, raw.observations, raw.actions):
+                    resolution = choose_again(resolution, unsuited, size, dry=True)
+                agents = _read_spaces(resolution, raw, ranks, done)
     except (UsageError, SimulatorError) as error:
         # The error may be this node's alone, and the settings are still of use.
         output.say("\n".join(_table(resolution, ranks)))
@@ -55,7 +59,7 @@ def describe_job(flags: Mapping[str, Any], size: int) -> str:
         _assume_spaces(resolution)
 
     config = resolution.settings.config
-    lines = [*_table(resolution, ranks), *_opening_lines(config, ranks, agents), *resolution.notes]
+    lines = [*_table(resolution, ranks), *_opening_lines(config, ranks, agents), *resolution.notes, *warnings]
     if done:
         lines.append(f"resume: {steps_of_budget(done, config.run.total_steps)} are done")
     if done >= config.run.total_steps:
@@ -65,9 +69,8 @@ def describe_job(flags: Mapping[str, Any], size: int) -> str:
     return "\n".join([*lines, f"dry run for {size} rank{'s' * (size > 1)}: nothing was written"])
 
 
-def _decide(choice: OpenChoice) -> Resolution:
-    with closing(Watchdog("dry run")) as watchdog, choice.limit(watchdog):
-        return choice.decide(watchdog)
+def _make_one(config: TrainConfig) -> Simulators:
+    return make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)
 
 
 def _nearest_existing(config: TrainConfig) -> Path:
@@ -91,31 +94,30 @@ def _check_folders(config: TrainConfig) -> list[str]:
     return []
 
 
-def _read_spaces(resolution: Resolution, ranks: int, done: int) -> int:
+def _read_spaces(resolution: Resolution, raw: Simulators, ranks: int, done: int) -> int:
     """Derive what depends on the spaces from one simulator, which is neither reset nor stepped. Returns its agents."""
     settings = resolution.settings
     config = settings.config
-    with closing(make_simulators(replace(config.environment, simulators=1, simulator_groups=1, workers=0), 1)) as raw:
-        view = policy_view(config.environment, raw)
-        spec = spec_for(config.learner.algorithm)
-        check_spaces(config, view.observations, view.actions)
-        settings.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
-        settings.assign_changes(for_spaces(config, view.observations, view.actions), "derived from the spaces")
-        if config.environment.action_masks is None and not view.actions.choices:
-            # For discrete actions only a reset tells.
-            settings.assign({"action_masks": False}, "derived from the spaces")
-        settings.assign_changes(
-            for_ranks(settings.config, ranks, view.agents), f"derived from batch_steps, for {view.agents} agents"
-        )
-        spaces = Spaces.of(view)
-        if spec.records_transitions(config):
-            # It imports torch.
-            from gala_mpi.train.stored_transitions import disk_lines, load_prior, most_loaded_transitions
+    view = policy_view(config.environment, raw)
+    spec = spec_for(config.learner.algorithm)
+    check_spaces(config, view.observations, view.actions)
+    settings.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
+    settings.assign_changes(for_spaces(config, view.observations, view.actions), "derived from the spaces")
+    if config.environment.action_masks is None and not view.actions.choices:
+        # For discrete actions only a reset tells.
+        settings.assign({"action_masks": False}, "derived from the spaces")
+    settings.assign_changes(
+        for_ranks(settings.config, ranks, view.agents), f"derived from batch_steps, for {view.agents} agents"
+    )
+    spaces = Spaces.of(view)
+    if spec.records_transitions(config):
+        # It imports torch.
+        from gala_mpi.train.stored_transitions import disk_lines, load_prior, most_loaded_transitions
 
-            resolution.notes += disk_lines(config, spaces, _nearest_existing(config), done)
-            if spec.prior_sources(config):
-                resolution.notes += load_prior(config, spaces, most_loaded_transitions(config, spaces) // 2)[1]
-        return view.agents
+        resolution.notes += disk_lines(config, spaces, _nearest_existing(config), done)
+        if spec.prior_sources(config):
+            resolution.notes += load_prior(config, spaces, most_loaded_transitions(config, spaces) // 2)[1]
+    return view.agents
 
 
 def _assume_spaces(resolution: Resolution) -> None:

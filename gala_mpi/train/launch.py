@@ -6,20 +6,21 @@ Both `gala_mpi.train` and the command are layers over this.
 from __future__ import annotations
 
 import gc
-import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi import output
-from gala_mpi.envs.instance import seed_at_start
-from gala_mpi.envs.making import MakeEnv, make_one
+from gala_mpi.envs.instance import save_globals, seed_at_start
+from gala_mpi.envs.making import MakeEnv, check_environment, make_one
+from gala_mpi.envs.simulators import Simulators
 from gala_mpi.errors import UsageError
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks, on_first_rank
-from gala_mpi.mpi.waiting import Watchdog, wait_until
+from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.runs.lease import End, Lease
 from gala_mpi.runs.run_folder import (
     RunInfo,
@@ -29,7 +30,8 @@ from gala_mpi.runs.run_folder import (
 )
 from gala_mpi.self_check import check_kernels
 from gala_mpi.settings import TrainConfig
-from gala_mpi.train.auto import OpenChoice
+from gala_mpi.settings.resolve import with_file
+from gala_mpi.train.auto import choose_again, find_unsuited
 from gala_mpi.train.callbacks import Callback
 from gala_mpi.train.configure import Resolution
 from gala_mpi.train.preflight import launch, singletons
@@ -59,7 +61,7 @@ class Launch:
         verbose: Whether the settings, the progress and the summary are printed.
     """
 
-    read: Callable[[], Resolution | OpenChoice]
+    read: Callable[[], Resolution]
     stop: StopRequest
     at_end: list[Callable[[int], None]]
     callbacks: Sequence[Callback] = ()
@@ -71,6 +73,7 @@ class Launch:
     is_logging_rank: bool = field(default=False, init=False)
     """Whether this was the logging rank at the end."""
     _warnings: WarningLog = field(default_factory=WarningLog, init=False)
+    _restore_generators: Callable[[], None] | None = field(default=None, init=False)
 
     def run(self, comm: Intracomm, watchdog: Watchdog) -> int:
         """Train, and return the exit code. Collective.
@@ -106,11 +109,9 @@ class Launch:
                 raise UsageError(f"{finding.message}; fix: {finding.fix} (run gala-mpi doctor for details)")
             on_all_ranks(comm, check_kernels)
             nodes = len(set(node_leaders(comm)))
-        if isinstance(resolution, OpenChoice):
-            resolution = _decide(resolution, comm, watchdog)
         config = resolution.settings.config
         seed_at_start(config.run.seed, comm.rank)
-        learn = partial(self._learn, config=config, notes=resolution.notes, watchdog=watchdog, nodes=nodes)
+        learn = partial(self._learn, resolution=resolution, watchdog=watchdog, nodes=nodes, size=comm.size)
         if config.environment.ranks_per_simulator == 1:
             return learn(comm, make_one)
         from gala_mpi.train.solver_ranks import in_groups
@@ -118,9 +119,30 @@ class Launch:
         return in_groups(comm, config.environment, learn, watchdog=watchdog, stop=self.stop, at_end=self.at_end)
 
     def _learn(
-        self, comm: Intracomm, make: MakeEnv, *, config: TrainConfig, notes: list[str], watchdog: Watchdog, nodes: int
+        self, comm: Intracomm, make: MakeEnv, *, resolution: Resolution, watchdog: Watchdog, nodes: int, size: int
     ) -> int:
-        """Train on the ranks of `comm`, whose environments `make` makes, in a job of `nodes` nodes. Collective."""
+        """Train on the ranks of `comm`, whose environments `make` makes. Collective.
+
+        The job has `size` ranks on `nodes` nodes. Under --algorithm auto it may take several starts.
+        """
+        train = partial(self._train_segment, comm, make, watchdog=watchdog, nodes=nodes)
+        try:
+            result, onward = train(resolution)
+        except _UnsuitedSpacesError as error:
+            choose = partial(choose_again, resolution, error.algorithms, size, out=error.folder)
+            with watchdog.limit(START_WITHIN_S, LATE.format(START_WITHIN_S)):
+                resolution = on_first_rank(comm, choose)
+            result, onward = train(resolution)
+        if onward is not None:
+            result, _ = train(onward)
+        return result.exit_code
+
+    def _train_segment(
+        self, comm: Intracomm, make: MakeEnv, resolution: Resolution, *, watchdog: Watchdog, nodes: int
+    ) -> tuple[TrainResult, Resolution | None]:
+        """Train with one algorithm. Return the result, and SAC's settings if that is to go on. Collective."""
+        config = resolution.settings.config
+        before = self.result
         slow_s = START_WITHIN_S + config.environment.simulator_timeout_s
         late = f"{LATE.format(slow_s)} (--simulator-timeout-s gives simulators longer)"
         with watchdog.limit(slow_s, late, renewed=True), ExitStack() as setting_up:
@@ -130,11 +152,13 @@ class Launch:
             # Only now: torch takes seconds to import, and a bad setting should be reported at once.
             with _for_good():
                 from gala_mpi.train.build import build_trainer
+                from gala_mpi.train.hand_over import settings_for_sac
                 from gala_mpi.train.loop import run_loop
                 from gala_mpi.train.progress import describe_end, describe_start
                 from gala_mpi.train.shutdown import Shutdown
 
             info, lease = held or setting_up.enter_context(_holding(config, comm))
+            self._repeat_draws(config, comm)
             trainer = build_trainer(
                 config,
                 comm,
@@ -142,25 +166,31 @@ class Launch:
                 lease=lease,
                 watchdog=watchdog,
                 make=make,
+                review=partial(_review_spaces, resolution, comm, info.folder),
                 stop=self.stop,
                 user_callbacks=self.callbacks,
+                has_started=before is not None,
                 verbose=self.verbose,
             )
         self._warnings.forward(trainer.recorder.journal.warn)
         try:
             if comm.rank == 0:
-                self._announce(describe_start(trainer, notes))
+                self._announce(describe_start(trainer, resolution.notes))
             shutdown = Shutdown(trainer)
             _unfreed.append(shutdown)
             with shutdown.guarding():
                 run_loop(trainer)
-            self.result = result = shutdown.meet()
+            result = shutdown.meet(self.stop)
+            self.result = result.following(before) if before else result
             self.error = shutdown.error
             self.is_logging_rank = comm.rank == trainer.peers.run_table.logging_rank
             if self.is_logging_rank:
                 energy_j = [0.0, 0.0] if result.lost else shutdown.energy_j.tolist()
-                verdict = shutdown.judge(result)
-                self._announce(describe_end(trainer, result, nodes=nodes, energy_j=energy_j, verdict=verdict))
+                if shutdown.hands_over:
+                    self._announce(f"auto: {trainer.stop_rule.hand_over_reason}")
+                else:
+                    verdict = shutdown.judge(result)
+                    self._announce(describe_end(trainer, result, nodes=nodes, energy_j=energy_j, verdict=verdict))
                 with trainer.deadlines.files():
                     # Where checkpoints could not be written, the next start is not to count on them.
                     lease.end(End(not result.unwritten, result.exit_code, result.total_steps))
@@ -169,22 +199,32 @@ class Launch:
         if not result.lost:
             shutdown.free()
             _unfreed.remove(shutdown)
-        return result.exit_code
+        return result, settings_for_sac(result, with_file(resolution.flags)) if shutdown.hands_over else None
+
+    def _repeat_draws(self, config: TrainConfig, comm: Intracomm) -> None:
+        """Have the constructors of simulators draw the same random numbers in each start of this launch. Collective."""
+        if self._restore_generators is not None:
+            self._restore_generators()
+            return
+        seed_at_start(config.run.seed, comm.rank * config.environment.ranks_per_simulator)
+        # A module that seeds or draws does so only at its first import.
+        on_all_ranks(comm, lambda: check_environment(config.environment))
+        self._restore_generators = save_globals()
 
 
-def _decide(choice: OpenChoice, comm: Intracomm, watchdog: Watchdog) -> Resolution:
-    """Have rank 0 choose the open settings. Collective. Raises UsageError or RankFailureError on all ranks."""
+class _UnsuitedSpacesError(UsageError):
+    """Ends the start in `folder` on all ranks, since the spaces rule out these `algorithms` that auto prefers."""
 
-    def decide() -> Resolution | None:
-        try:
-            return choice.decide(watchdog) if comm.rank == 0 else None
-        finally:
-            # A blocking call would spin, and slow the simulator that is being timed. The watchdog bounds this wait.
-            wait_until(comm.Ibarrier().Test, math.inf)
+    def __init__(self, algorithms: list[str], folder: Path) -> None:
+        super().__init__(f"the spaces rule out {' and '.join(algorithms)}")
+        self.algorithms = algorithms
+        self.folder = folder
 
-    with choice.limit(watchdog):
-        resolution: Resolution = comm.bcast(on_all_ranks(comm, decide))
-    return resolution
+
+def _review_spaces(resolution: Resolution, comm: Intracomm, folder: Path, simulators: Simulators) -> None:
+    """Give up the start if auto has a candidate that suits the spaces, and it is not the chosen one. Collective."""
+    if unsuited := on_first_rank(comm, lambda: find_unsuited(resolution, simulators.observations, simulators.actions)):
+        raise _UnsuitedSpacesError(unsuited, folder)
 
 
 @contextmanager

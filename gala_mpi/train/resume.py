@@ -31,7 +31,7 @@ from gala_mpi.runs.run_folder import RunInfo, trained_config
 from gala_mpi.runs.stored_settings import TASK
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.resolve import check_same_policy
-from gala_mpi.train.checkpointer import Checkpointer, expect, largest_bytes
+from gala_mpi.train.checkpointer import Checkpointer, expect, is_before_hand_over, largest_bytes
 from gala_mpi.train.rank_state import StartingPoint
 from gala_mpi.units import spans
 from gala_mpi.user_code import is_nameless
@@ -132,6 +132,8 @@ def find_resumption(
         raise ConfigError.because("resume", f"the checkpoints of {info.folder} are missing; restore them")
     if comm.rank == 0 and resumption is None:
         log.warning("%s holds no checkpoint: the run starts from scratch", info.folder)
+    if resumption is not None and is_before_hand_over(resumption.learner, algorithm):
+        return replace(resumption, is_handed_over=True)
     return resumption
 
 
@@ -280,9 +282,10 @@ def _explores_anew(config: TrainConfig, trained: TrainConfig) -> bool:
 def _read_trained(source: Path) -> tuple[TrainConfig, Learned]:
     trained = trained_config(source, "init_from")
     try:
-        return trained, find(source, [AUTO], trained)[0]
+        learned = find(source, [AUTO], trained)[0]
     except ConfigError as error:
         raise ConfigError.because("init_from", str(error).partition(": ")[2]) from error
+    return learned.adapt(trained), learned
 
 
 def _by_kind(config: TrainConfig, moments: Moments, observations: Observations) -> dict[str, Moments]:

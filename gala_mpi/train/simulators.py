@@ -7,6 +7,7 @@ warning instead, since what is stored must stay usable.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -71,7 +72,14 @@ class OpenedSimulators:
 
 
 def open_simulators(
-    config: TrainConfig, comm: Intracomm, info: RunInfo, *, make: MakeEnv, threads: int, undo: ExitStack
+    config: TrainConfig,
+    comm: Intracomm,
+    info: RunInfo,
+    *,
+    make: MakeEnv,
+    threads: int,
+    review: Callable[[Simulators], None],
+    undo: ExitStack,
 ) -> OpenedSimulators:
     """Start this rank's simulators and check them. Collective.
 
@@ -81,6 +89,7 @@ def open_simulators(
         info: The run's folder, whose stored settings are completed.
         make: Makes one environment.
         threads: This rank's share of the cores.
+        review: Sees the simulators first, and may refuse them on all ranks.
         undo: Closes the simulators if the start fails.
 
     Raises:
@@ -89,6 +98,7 @@ def open_simulators(
     """
     on_first_rank(comm, lambda: compare_spaces(config, make))
     raw = on_all_ranks(comm, lambda: _make(config, comm, info, make=make, threads=threads, undo=undo))
+    review(raw)
     config = _settle_masks(config, comm, info, raw)
     adopt_layout(config, comm, info, raw)
     match_simulators(config, comm, info, raw)

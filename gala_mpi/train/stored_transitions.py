@@ -106,7 +106,8 @@ class TransitionLoader:
         in_step = exchange == "allreduce"
         self.resumption = count_stored_steps(self.resumption, stored, info.folder, comm.rank, in_step=in_step)
         jobs = comm.size if exchange == "none" else 1
-        return StoredTransitions(prior, own.rows, own.steps, max(unsaved, 0) // jobs)
+        unlearned = own.steps if self.resumption.is_handed_over else max(unsaved, 0) // jobs
+        return StoredTransitions(prior, own.rows, own.steps, unlearned)
 
     def _load_own(
         self, room: int, listing: TransitionListing, examine_file: Callable[[Path], StoredFile | None]
@@ -207,6 +208,9 @@ def _is_of_other_settings(file: StoredFile, config: TrainConfig, key: bytes) -> 
         return True
     if (stored := Origin.read(file.about.get("environment"))) is None:
         return False
+    if config.run.hands_over and not stored.disturb:
+        # The model-based learner only imagines its disturbances, and SAC goes on from its real steps.
+        environment = replace(environment, disturb=False)
     recording = find_kind(environment).traits.recording_keywords
 
     def comparable(origin: Origin) -> Origin:

@@ -188,10 +188,10 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
             { label = "claimed" },
             { label = "curve", points = 3 },
             { label = "goal", goal = -9, first_evaluation = 40, step_s = 0.0001 },
-            { label = "handed", first = { total_steps = 128 }, first_as = "base_controller" },
+            { label = "warm", first = { total_steps = 128 } },
             { label = "chain", preempt_steps = 100 },
             { label = "compared", task = "comparedheater" },
-            { label = "auto", method = "auto-choice", task = "frozenlake" },
+            { label = "auto", algorithm = "auto", task = "frozenlake" },
         ]
     """
     path = write_list(tmp_path, text)
@@ -200,10 +200,10 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
         done = run_suite(out, path, "--figure", tmp_path / "curves.svg")
     failed = re.findall("(?m)^(.*): failed with", done.stderr)
     assert (done.returncode, failed) == (2, ["failing: setpoint, seed 1"]), done.stderr
-    curve, goal, handed, chain, compared, auto = read(out)
+    curve, goal, warm, chain, compared, auto = read(out)
     assert [steps for steps, _ in curve.curve] == [64, 128, 256] and curve.curve[-1][1] == curve.mean_return
     assert goal.get("reached") and goal.steps == 64 and goal.get("seconds") >= 0
-    assert handed.steps == 128 and handed.mean_return < 0
+    assert warm.steps >= 256 and warm.mean_return < 0
     assert chain.get("starts") == 3 and chain.steps >= 256
     assert compared.get("baseline zero")["travel"] == 0 < compared.get("travel")
     assert auto.get("choice") == "ppo" and (tmp_path / "curves.svg").exists()

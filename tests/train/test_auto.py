@@ -1,213 +1,194 @@
-"""--algorithm auto: its rule, its trial of a simulator, and what a run keeps of its choice."""
+"""--algorithm auto: what it starts with, and its hand-over to SAC."""
 
 import random
-import subprocess
-import sys
+import shutil
 from pathlib import Path
 
 import gymnasium
 import numpy as np
 import pytest
 from tank_fmu import write_fmu, write_task
+from warm import analyse
 
+import gala_mpi
 from gala_mpi.cli.train import defaults
-from gala_mpi.envs import instance as seeding
+from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
-from gala_mpi.plants.plant_env import PlantEnv
+from gala_mpi.export import command as export
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings.files import load_preset
-from gala_mpi.train import auto as probe
-from gala_mpi.train import auto as rule
-from gala_mpi.train.auto import OpenChoice, read_or_open
+from gala_mpi.train.auto import choose_again, find_unsuited, read_run
+from gala_mpi.train.hand_over import describe_stall, is_improving
 from gala_mpi.train.scaling import budget_warning
-
-PROGRAM = """
-import gala_mpi
-from gala_mpi.train import auto as rule
-
-small = {"hidden": (8,), "budget": "per-rank"}
-first = gala_mpi.train("task.toml", total_steps=16, out="first", **small)
-assert first.config.learner.algorithm == "model-based"
-
-# From now on a new choice would be PPO.
-rule.PPO_LEAST_STEPS = rule.STEPS_PER_RANK["ppo"] = 1
-gala_mpi.train("task.toml", algorithm="auto", total_steps=24, resume="first")
-gala_mpi.train("task.toml", total_steps=8, init_from="first", out="second", **small)
-"""
-
-
-class Plant(gymnasium.Env):
-    """Its episodes terminate after the given lengths in turn."""
-
-    observation_space = gymnasium.spaces.Box(-1, 1, (1,))
-    action_space = gymnasium.spaces.Box(-1, 1, (1,))
-    steps_of_all = 0
-
-    def __init__(self, lengths=(10**9,), crashes=False):
-        self.lengths = list(lengths)
-        self.crashes = crashes
-
-    def reset(self, *, seed=None, options=None):
-        self.left = self.lengths.pop(0)
-        self.lengths.append(self.left)
-        return np.zeros(1, np.float32), {}
-
-    def step(self, action):
-        if self.crashes:
-            raise ArithmeticError("the mesh is torn")
-        Plant.steps_of_all += 1
-        self.left -= 1
-        return np.zeros(1, np.float32), 0.0, self.left == 0, False, {}
-
-
-@pytest.fixture(autouse=True)
-def short_trial(monkeypatch):
-    monkeypatch.setattr(probe, "MOST_STEPS", 12)
-    monkeypatch.setattr(probe, "LONGEST_S", float("inf"))
-    monkeypatch.setattr(Plant, "steps_of_all", 0)
 
 
 def read(size=1, base=None, dry=False, **given):
-    found = read_or_open(given, size, base, dry=dry)
-    return found.decide() if isinstance(found, OpenChoice) else found
+    return read_run(given, size, base, dry=dry)
 
 
 def chosen(**given):
-    found = read(**{"algorithm": "auto", "env": "test_auto:Plant", "total_steps": 5000} | given)
+    found = read(**{"algorithm": "auto", "env": "Pendulum-v1", "total_steps": 5000} | given)
     (line,) = [note for note in found.notes if note.startswith("auto: ")]
-    assert line.startswith(f"auto: {found.settings.config.learner.algorithm}") and "\n" not in line
-    return found.settings.config.learner.algorithm, line
-
-
-@pytest.mark.parametrize(
-    ("steps", "ranks", "step_s", "falls", "time_limit_s", "expected"),
-    [
-        (5000, 1, 1e-6, False, None, "model-based"),
-        (5000, 1, 1e-6, True, None, "sac"),
-        (2000, 1, 1e-6, True, None, "model-based"),
-        (50_000, 1, 10.0, True, 60, "ppo"),
-        (50_000, 256, 10.0, False, None, "model-based"),
-        (None, 1, 1e-4, True, None, "ppo"),
-        (None, 1, 0.1, False, None, "model-based"),
-        (None, 1, 0.1, True, None, "sac"),
-        (None, 128, 0.1, False, None, "ppo"),
-        (None, 1, 0.1, False, 86_400, "ppo"),
-    ],
-)
-def test_a_budget_decides_or_else_the_time_of_a_step(steps, ranks, step_s, falls, time_limit_s, expected):
-    assert rule.choose(rule.CANDIDATES, steps, ranks, rule.Behaviour(step_s, falls), time_limit_s)[0] == expected
+    config = found.settings.config
+    assert line.startswith(f"auto: {config.learner.algorithm}") and "\n" not in line
+    assert config.run.hands_over == ("SAC goes on" in line)
+    return config.learner.algorithm, line
 
 
 @pytest.mark.parametrize(
     ("given", "expected", "phrase"),
     [
-        ({}, "model-based", "no episode terminated early"),
-        ({"env_kwargs": ("lengths=[3]",)}, "model-based", "no episode terminated early"),
-        ({"env_kwargs": ("lengths=[3,5]",)}, "sac", "episodes terminate early"),
-        ({"env_kwargs": ("lengths=[3]",), "max_episode_steps": 9}, "sac", "episodes terminate early"),
-        ({"env_kwargs": ("lengths=[3,5]",), "total_steps": 500}, "model-based", "and for SAC"),
-        ({"env": "CartPole-v1"}, "ppo", "the spaces rule out sac and model-based"),
+        ({}, "model-based", "SAC goes on"),
+        ({"total_steps": 50_000, "time_limit_s": 1.0}, "ppo", "large enough for PPO"),
+        ({"total_steps": 50_000, "size": 256}, "model-based", "too small for PPO on 256 ranks"),
         ({"clip_range": 0.1}, "ppo", "sac has no --clip-range"),
         ({"tau": 0.1, "total_steps": 10**6}, "sac", "ppo has no --tau"),
         ({"replay_ratio": 1.0, "total_steps": 10**6}, "sac", "ppo has no --replay-ratio"),
+        ({"hidden": (2,)}, "model-based", "the settings rule out sac"),
         ({"core": "gru"}, "ppo", "the settings rule out sac"),
         ({"preset": "sac"}, "sac", "the preset"),
         ({"base": load_preset("ppo")}, "ppo", "the config"),
     ],
 )
-def test_the_plant_and_the_settings_narrow_the_choice(given, expected, phrase):
+def test_the_budget_and_the_settings_decide(given, expected, phrase):
     algorithm, line = chosen(**given)
     assert algorithm == expected and phrase in line
 
 
-def test_the_trial_ends_in_time_and_a_large_budget_needs_none(monkeypatch):
-    assert chosen(total_steps=10**6)[0] == "ppo" and Plant.steps_of_all == 0
-    clock = iter(range(0, 1000, 4))
-    monkeypatch.setattr(probe, "time", type("Clock", (), {"monotonic": lambda: next(clock)}))
-    monkeypatch.setattr(probe, "LONGEST_S", 10)
-    found = read(algorithm="auto", env="test_auto:Plant")
-    assert Plant.steps_of_all == 4 and "at 4,000 ms a step" in found.notes[-1]
-    assert found.settings.config.run.total_steps == rule.BUDGETS["model-based"]
-    assert budget_warning(read(64, algorithm="auto", env="test_auto:Plant").settings.config, 64) is None
+def test_without_a_budget_the_model_based_learner_gets_enough_steps_for_its_ranks():
+    alone, many = (read(size, algorithm="auto", env="Pendulum-v1").settings.config for size in (1, 64))
+    assert (alone.learner.algorithm, alone.run.total_steps) == ("model-based", 2000)
+    assert budget_warning(many, 64) is None
+
+
+def test_other_spaces_get_ppo_with_its_budget_unless_the_flags_forbid_that():
+    spaces = Observations.of(gymnasium.spaces.Box(-1, 1, (4,))), Actions.of(gymnasium.spaces.Discrete(2))
+    first = read(algorithm="auto", env="CartPole-v1")
+    second = choose_again(first, find_unsuited(first, *spaces), 1)
+    assert second.notes == ["auto: ppo for 100,000 steps, because the spaces rule out model-based and sac"]
+    assert find_unsuited(second, *spaces) == []
+    with pytest.raises(ConfigError, match="needs continuous actions"):
+        find_unsuited(read(algorithm="auto", env="CartPole-v1", replay_ratio=1.0), *spaces)
 
 
 def test_what_cannot_be_chosen_is_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"--algorithm: .*ppo has no --tau, sac has no --clip-range"):
         chosen(tau=0.1, clip_range=0.1)
-    with pytest.raises(ConfigError, match="needs continuous actions"):
-        chosen(env="CartPole-v1", replay_ratio=1.0)
-    with pytest.raises(ConfigError, match="the mesh is torn"):
-        chosen(env_kwargs=("crashes=true",))
     (tmp_path / "mine.toml").write_text('extends = "ppo"\n[learner]\nalgorithm = "auto"\n')
     with pytest.raises(ConfigError, match="give auto as a flag"):
         read(preset=str(tmp_path / "mine.toml"))
 
 
-@pytest.fixture
-def task(tmp_path, monkeypatch):
+def test_only_plants_choose_unasked_and_a_named_algorithm_is_not_handed_over(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_fmu("tank.fmu")
     write_task(Path(), solver_step="0.01", actions="{ inflow = [1, 5] }")
-
-
-def test_only_task_files_choose_unasked_and_a_dry_run_starts_no_plant(task):
-    released = read(env="test_auto:Plant", total_steps=500)
+    released = read(env="Pendulum-v1", total_steps=500)
     assert released.settings.config.learner.algorithm == "ppo" and not released.notes
     found = read(env="task.toml", dry=True)
-    assert "not tried" in found.notes[-1]
     assert {found.settings.sources[name] for name in ("algorithm", "total_steps")} == {"chosen by --algorithm auto"}
-    assert read(env="task.toml", algorithm="a2c").settings.config.learner.algorithm == "a2c"
+    assert not read(env="task.toml", algorithm="model-based").settings.config.run.hands_over
     assert defaults({"env": "task.toml"})[1]["algorithm"] == defaults({"algorithm": "auto"})[1]["algorithm"] == "auto"
 
 
-def test_the_trial_keeps_the_rate_limit_of_a_task_file(task, monkeypatch):
+@pytest.mark.parametrize(
+    ("tests", "expected"),
+    [
+        ([(100, 0.9), (300, 0.7), (500, 0.5), (600, 0.4)], True),
+        ([(100, 0.9), (300, 0.3), (500, 0.3), (600, 0.28)], False),
+        # After a resume, only its own tests are known.
+        ([(600, 0.5), (650, 0.6)], True),
+        ([(600, 0.5), (800, 0.49)], False),
+        ([(600, 0.5), (800, 0.4)], True),
+    ],
+)
+def test_a_model_improves_if_more_steps_lower_its_error(tests, expected):
+    assert is_improving(tests) == expected
+
+
+def test_rewards_stall_unless_they_rise_beyond_their_noise_and_stay():
+    noise = np.random.default_rng(0).normal(size=800)
+    courses = [0, 0, 0, 0], [0, 1, 1, 1], [0, 3, 3, 1]
+    assert [describe_stall(noise + np.repeat(means, 200)) for means in courses] == [
+        "have not risen",
+        None,
+        "have fallen",
+    ]
+
+
+class Unpredictable(gymnasium.Env):
+    """Its sensor and its rewards are noise. Its constructor draws a number, and notes it."""
+
+    observation_space = gymnasium.spaces.Box(-1, 1, (1,))
+    action_space = gymnasium.spaces.Box(-1, 1, (1,))
+    drawn = ()
+
+    def __init__(self):
+        Unpredictable.drawn += (random.random(),)
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.left = 20
+        return np.zeros(1, np.float32), {}
+
     def step(self, action):
-        taken.append(float(action[0]))
-        return plain_step(self, action)
-
-    taken = [1.0]
-    plain_step = PlantEnv.step
-    monkeypatch.setattr(PlantEnv, "step", step)
-    write_task(Path(), "fixed_step = 0.5", duration="50", actions="{ inflow = [1, 5] }", max_rates="{ inflow = 0.1 }")
-    read(env="task.toml", total_steps=500, workers=0)
-    assert len(taken) == 13 and 0 < np.abs(np.diff(taken)).max() <= 0.05
+        self.left -= 1
+        return self.np_random.uniform(-1, 1, 1).astype(np.float32), self.np_random.normal(), False, not self.left, {}
 
 
-def test_the_trial_changes_no_draw_of_a_module_or_a_constructor(tmp_path, monkeypatch):
-    (tmp_path / "drawing.py").write_text("import random\nDRAWN = random.random()\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    drawn = set()
-    for algorithm in ("ppo", "auto"):
-        monkeypatch.setattr(seeding, "_started", {})
-        read(env="test_auto:Plant", algorithm=algorithm, total_steps=500, **{"import": ("drawing",)})
-        drawn.add((sys.modules.pop("drawing").DRAWN, random.random()))
-    assert len(drawn) == 1
+class Events(gala_mpi.Callback):
+    def __init__(self):
+        self.seen = []
+
+    def on_start(self, state):
+        self.seen.append(f"start {state.config.learner.algorithm}")
+
+    def on_end(self, state):
+        self.seen.append(f"end {state.config.learner.algorithm}")
+
+    def close(self):
+        self.seen.append("close")
+
+
+def hand_over():
+    """Run on each rank: a hand-over, a resume, one after a kill before SAC's first checkpoint, and other spaces."""
+    from mpi4py.MPI import COMM_WORLD
+
+    events = Events()
+    given = {"env": "test_auto:Unpredictable", "algorithm": "auto", "replay_ratio": 0.1, "budget": "per-rank"}
+    own = {"hidden": (8,), "disturb": True, "keep_checkpoints": 1000}
+    result = gala_mpi.train(total_steps=1500, out="run", callbacks=events, **own, **given)
+    assert events.seen == ["start model-based", "end sac", "close"]
+    assert result.total_steps == 1500 and result.stopped is None
+    assert len(Unpredictable.drawn) == 2 and len(set(Unpredictable.drawn)) == 1
+    if COMM_WORLD.rank == 0:
+        for copy in ("killed", "stopped"):
+            shutil.copytree("run", copy, ignore=shutil.ignore_patterns("segment-1*", "best*"))
+    for run in ("run", "killed"):
+        assert gala_mpi.train(total_steps=1520, resume=run, **given).total_steps == 1520
+    warm = gala_mpi.train(total_steps=8, init_from="stopped", out="warm", **given).config
+    assert warm.learner.algorithm == "model-based" and warm.run.hands_over
+    gala_mpi.train("CartPole-v1", algorithm="auto", total_steps=128, out="discrete")
 
 
 @pytest.mark.extended
-def test_all_ranks_take_one_choice_which_a_resume_and_a_warm_start_keep(task, one_mpi, tmp_path):
-    done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path)
+def test_sac_goes_on_from_a_failing_model_on_all_ranks_and_the_run_stays_usable(one_mpi, tmp_path):
+    program = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import test_auto; test_auto.hand_over()"
+    done = one_mpi.run(2, "-c", program, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    assert [saved_config(tmp_path / run).learner.algorithm for run in ("first", "second")] == ["model-based"] * 2
-    lines = [line for line in done.stdout.splitlines() if line.startswith("auto: model-based")]
-    for line, phrase in zip(lines, ("too small for PPO on 2 ranks", "resumed run", "--init-from"), strict=True):
-        assert phrase in line
+    assert done.stdout.count("auto: SAC goes on after") == 1 and "set aside" not in done.stdout
+    assert "refilled from 1,500 stored transitions" in done.stdout
+    assert "the spaces rule out model-based and sac" in done.stdout
+    assert saved_config(tmp_path / "discrete").learner.algorithm == "ppo"
 
+    run = tmp_path / "run"
+    before, after = saved_config(run, segment=0), saved_config(run)
+    assert (before.learner.algorithm, after.learner.algorithm) == ("model-based", "sac")
+    assert after.environment == before.environment
+    assert (after.policy.hidden, after.policy.activation, after.learner.replay_ratio) == ((8,), "relu", 0.1)
 
-HANGS = """
-import threading
-from gymnasium.envs.classic_control import PendulumEnv
-
-class Stuck(PendulumEnv):
-    def step(self, action):
-        threading.Event().wait()
-"""
-
-
-@pytest.mark.extended
-def test_a_dry_run_ends_if_a_step_of_the_trial_hangs(tmp_path):
-    (tmp_path / "hangs.py").write_text(HANGS)
-    options = ["train", "--env", "hangs:Stuck", "--algorithm", "auto", "--dry-run", "--simulator-timeout-s", "0.5"]
-    command = [sys.executable, "-m", "gala_mpi", *options]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode and "a step of the trial takes longer than 0.5 s" in done.stderr, done.stderr
+    # The second has SAC's settings, but only the policy of the model-based learner.
+    for folder in (run, tmp_path / "stopped"):
+        assert len(gala_mpi.evaluate(folder, env="test_auto:Unpredictable", episodes=2).returns) == 2
+        assert export.run(export.ExportOptions(folder, env="test_auto:Unpredictable", out=folder / "policy.c")) == 0
+    assert analyse("report", run, "--out", tmp_path / "report.html").returncode == 0

@@ -17,7 +17,7 @@ that is an array. Tables in an array hold keys that go together, and the array's
 
 A key is one of `DEFAULTS`, one of `results.Procedure`, or else a keyword of `gala_mpi.train`. A task is one of
 `tasks`, a group of them, or any Gymnasium id, which is then judged by its training episodes. A method is "gala-mpi",
-"no-control", "controller", "auto-choice" or one of `peers.PEERS`. Only gala-mpi's runs get the keywords in [common],
+"no-control", "controller" or one of `peers.PEERS`. Only gala-mpi's runs get the keywords in [common],
 but peers get its `total_steps`. Without a label, a run is named by its method and the keys that its grid sets.
 
 Runs come in the order of the file, and within a grid the first array changes slowest: put `seed` first, and a list

@@ -30,7 +30,7 @@ from harness.launch import ROOT, for_any_launcher
 from gala_mpi import UsageError, __version__
 from gala_mpi.errors import EXIT_ERROR, EXIT_OK, EXIT_STOPPED
 from suite.peers import PEERS
-from suite.results import AUTO_CHOICE, OURS, Run, append, read
+from suite.results import OURS, Run, append, read
 from suite.tasks import EXAMPLES, find_task
 
 RUN_WITHIN_S = 3600
@@ -64,10 +64,10 @@ def with_version(run: Run) -> Run:
         except metadata.PackageNotFoundError:
             remedy = "install the extra peers, or put the packages of benchmarks/speed/peers/setup.sh in PYTHONPATH"
             raise ValueError(f"{run.method} needs {package}; {remedy}") from None
-    if run.method not in (OURS, AUTO_CHOICE):
+    if run.method != OURS:
         return run
     # The environment decides the default preset of a game.
-    default = "" if run.method == AUTO_CHOICE or find_task(run.task).judge == "training" else "ppo"
+    default = "" if find_task(run.task).judge == "training" else "ppo"
     return replace(run, version=our_version(run.settings.get("preset", run.settings.get("algorithm", default))))
 
 

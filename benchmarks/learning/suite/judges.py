@@ -38,20 +38,6 @@ def greedy(policy: gala_mpi.TrainedPolicy) -> Act:
     return act
 
 
-def as_controller(folder: Path) -> type:
-    """Return a run's greedy policy as a base controller, of which each simulator has an instance."""
-    policy = gala_mpi.load_policy(folder)
-
-    class Controller:
-        state = None
-
-        def __call__(self, observation: Array) -> Any:
-            action, self.state = policy.predict(observation, self.state, episode_start=self.state is None)
-            return action
-
-    return Controller
-
-
 class Curve(gala_mpi.Callback):
     """A run's evaluations on the suite's episodes: at its `points`, or until it reaches its `goal`.
 

@@ -15,12 +15,11 @@ from harness.launch import ROOT
 from suite.tasks import find_task
 
 RESULTS = ROOT / "benchmarks" / "results"
-# The methods other than the peers. The last one only notes what --algorithm auto chooses.
+# The methods other than the peers.
 OURS = "gala-mpi"
 NO_CONTROL = "no-control"
 CONTROLLER = "controller"
-AUTO_CHOICE = "auto-choice"
-UNTRAINED = (NO_CONTROL, CONTROLLER, AUTO_CHOICE)
+UNTRAINED = (NO_CONTROL, CONTROLLER)
 # A run that has failed must not drop out of the mean.
 FAILED_SCORE = -1.0
 
@@ -51,9 +50,7 @@ class Procedure(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
     trained_on: str = ""
     """The task for training, if the run's own is only for the evaluation."""
     first: dict[str, Any] = {}
-    """An earlier training: keywords of `gala_mpi.train`, and optionally its `task` and `budget_factor`."""
-    first_as: Literal["init_from", "base_controller"] = "init_from"
-    """What the earlier policy serves as. The steps of a base controller count against the run's budget."""
+    """The training for --init-from: keywords of `gala_mpi.train`, and optionally its `task` and `budget_factor`."""
     preempt_steps: int = 0
     """If above 0, a signal stops the run each time that all ranks together have taken these steps, and it resumes."""
     controller: str = ""

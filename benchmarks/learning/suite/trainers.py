@@ -32,6 +32,7 @@ from slow_pendulum import MEAN_S, SIGMA, Slow
 
 import gala_mpi
 from gala_mpi.errors import EXIT_STOPPED
+from gala_mpi.runs.outcome import recorded_steps
 from gala_mpi.train import stop_rule as stopping
 from suite import judges
 from suite.ablation import CONSTANTS, overridden
@@ -39,7 +40,7 @@ from suite.jobs import PLAN, POSITION, STOP, without_results, work_folder
 from suite.mbpo import Mbpo
 from suite.peers import MBPO, PEERS, ZOO_A2C, BaselinesLearner
 from suite.probes import slow_mixes
-from suite.results import AUTO_CHOICE, OURS, Run, append, read
+from suite.results import OURS, Run, append, read
 from suite.tasks import ProcessTask, Solver, Task, Tutorial, find_task
 
 EVALUATION_WITHIN_S = 3600
@@ -94,13 +95,6 @@ class Preempted(gymnasium.Wrapper[Any, Any, Any, Any]):
         return self.env.step(action)
 
 
-class StopAtOnce(gala_mpi.Callback):
-    """Ends a run whose settings are all that is wanted."""
-
-    def on_start(self, state: gala_mpi.TrainingState) -> None:
-        state.stop()
-
-
 def train_earlier(task: Task, keywords: dict[str, Any], folders: Folders) -> Path:
     """Return the folder of a training that a run builds on. Runs that need the same one share it. Collective."""
     keywords = task.keywords(folders.built) | keywords
@@ -134,9 +128,7 @@ def earlier_keywords(run: Run, task: Task, folders: Folders) -> dict[str, Any]:
     first_task = find_task(first.pop("task", run.task))
     steps = round(first.pop("budget_factor", 1) * first.get("total_steps", first_task.steps))
     out = train_earlier(first_task, first | {"total_steps": steps, "seed": run.seed}, folders)
-    if run.procedure.first_as == "init_from":
-        return keywords | {"init_from": out}
-    return keywords | {"base_controller": judges.as_controller(out), "total_steps": run.budget - steps}
+    return keywords | {"init_from": out}
 
 
 def training_keywords(run: Run, folders: Folders) -> dict[str, Any]:
@@ -206,6 +198,8 @@ def train_ours(run: Run, folders: Folders) -> Run:
         return run
     if run.procedure.preempt_steps:
         run = replace(run, measures={"starts": starts})
+    if keywords.get("algorithm") == "auto":
+        run = replace(run, measures=run.measures | describe_choice(result))
     if task.judge == "suite":
         run = curve.finish(run, None if result.diverged else out, keywords.get("base_controller"))
     elif isinstance(task, ProcessTask) and not result.diverged:
@@ -217,11 +211,12 @@ def train_ours(run: Run, folders: Folders) -> Run:
     return replace(run, mean_return=None) if result.diverged else run
 
 
-def ask_auto(run: Run, folders: Folders) -> Run:
-    """Note the algorithm that auto chooses for the run's task and budget."""
-    keywords = find_task(run.task).keywords(folders.built) | {"total_steps": run.budget, "algorithm": "auto"}
-    result = gala_mpi.train(out=folders.scratch / run.key, verbose=False, callbacks=[StopAtOnce()], **keywords)
-    return replace(run, measures={"choice": result.config.learner.algorithm})
+def describe_choice(result: gala_mpi.TrainResult) -> dict[str, Any]:
+    """Return the algorithm that auto has ended with, and the steps before its hand-over if there was one."""
+    measures: dict[str, Any] = {"choice": result.config.learner.algorithm}
+    if result.config.run.hands_over and measures["choice"] == "sac":
+        measures["hand_over_steps"] = recorded_steps(result.folder, 0)
+    return measures
 
 
 def start_peer(run: Run, built: Path) -> BaselinesLearner | Mbpo:
@@ -294,8 +289,6 @@ def make_run(run: Run, folders: Folders) -> Run:
     """Make a run. Only rank 0 gets the whole result. Collective."""
     if run.method == OURS:
         return train_ours(run, folders)
-    if run.method == AUTO_CHOICE:
-        return ask_auto(run, folders)
     if run.method == ZOO_A2C:
         return train_zoo(run)
     if run.method in PEERS:
@@ -355,7 +348,7 @@ def main(scratch: Path, built: Path, out: Path) -> None:
             if is_first:
                 mean_return = run.mean_return if math.isfinite(run.score) else None
                 append(out, replace(run, mean_return=mean_return, processor_s=round(run.processor_s, 2), **origin))
-                print(f"{run}: {run.measures.get('choice') or f'{run.score:.2f}'}", file=sys.stderr, flush=True)
+                print(f"{run}: {run.score:.2f}", file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":
