@@ -54,6 +54,14 @@ def duration(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
+def time_unit(seconds: float) -> tuple[float, str]:
+    """Choose the unit in which a plant's owner would give a span of time. Return its seconds and its symbol."""
+    for unit_s, symbol, fewest in ((86400, "d", 5), (3600, "h", 3), (60, "min", 5)):
+        if seconds >= fewest * unit_s:
+            return unit_s, symbol
+    return (1e-3, "ms") if 0 < seconds < 0.5 else (1, "s")
+
+
 def spans(ranks: Sequence[int]) -> str:
     """Format a list of ranks: "rank 3", "ranks 0-31", "ranks 0-2,7"."""
     runs: list[list[int]] = []

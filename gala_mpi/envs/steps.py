@@ -17,6 +17,8 @@ from gala_mpi.settings.environment import info_keys
 
 # In an environment's metadata: keys of its info that are recorded without --log-info.
 DECLARED = "gala_mpi.metrics"
+# Begins a declared key whose value is the sum of one term of the reward over the episode so far.
+REWARD_TERM = "reward term: "
 
 
 def declared_keys(env: object) -> tuple[str, ...]:

@@ -24,7 +24,7 @@ from gala_mpi import output
 from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Step
-from gala_mpi.envs.vector import Failure, Info, RowVectorEnv, Stepped, flaws, surely_fit
+from gala_mpi.envs.vector import LARGEST_REWARD, Failure, Info, RowVectorEnv, Stepped, flaws, surely_fit
 from gala_mpi.units import format_count
 from gala_mpi.user_code import SimulatorError, note_progress, one_line, summary
 
@@ -167,6 +167,12 @@ class Restarts:
         """
         observations, rewards, terminated, truncated, info = stepped
         if "failures" in info and not env.tolerant:
+            return []
+        if not (info or self._unlogged) and surely_fit(rewards, LARGEST_REWARD) and surely_fit(observations):
+            # Nothing has happened, as in most steps, which may take only microseconds.
+            if self._allowance:
+                with self._lock:
+                    self._allowance.earn(env.num_envs // env.agents, ())
             return []
         wrong = list(flaws("rewards", rewards, env.observations))
         for row, final in enumerate(info.get("final_obs", ())):

@@ -84,7 +84,8 @@ class Actor:
         if kind is SquashedGaussian:
             return np.tanh(outputs[:, : self.noise_size])
         if kind is Categorical and len(self._logits) == 1:
-            return outputs.argmax(1)[:, None]
+            choices: Array = outputs.argmax(1)[:, None]
+            return choices
         if kind is Categorical:
             return np.stack([outputs[:, logits].argmax(1) for logits in self._logits], 1)
         return self._distribution.mode(torch.from_numpy(outputs)).numpy()

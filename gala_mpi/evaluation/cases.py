@@ -14,20 +14,27 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gala_mpi.control.disturbances import DISTURBANCES, Disturbance, Spread, neutral_action, unsupported_reason
+from gala_mpi.control.disturbances import DISTURBANCES, LATE, Disturbance, Spread, neutral_action, unsupported_reason
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import in_condition
 from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.envs.spaces import Actions, Array
+from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import Round
-from gala_mpi.evaluation.eval_report import MOST_ACTUATORS
 from gala_mpi.evaluation.evaluator import Case, CaseResult
 from gala_mpi.evaluation.job import Job
+from gala_mpi.evaluation.measures import MOST_ACTUATORS
 from gala_mpi.evaluation.results import Evaluation, plant_failures, summarise
 from gala_mpi.runs.evaluations import TRAINED, UNDISTURBED, UNSEEN, ConditionTest, Row, StressTest, listed
-from gala_mpi.units import duration, format_count
+from gala_mpi.runs.performance import SWING
+from gala_mpi.units import duration, format_count, rounded
 
 OWN_END = "the episodes end by themselves"
+# The factors on a plant's dead time, the milder first.
+SHORTER_DEAD_TIMES = (0.75, 0.5)
+# A disturbance sets off a limit cycle if it makes an actuator's lasting swing this many times as large. A periodic
+# input drives it with and without the disturbance.
+CYCLING_GROWTH = 2
 # Each rank's results, by the labels of the cases.
 ByRank = Sequence[Mapping[str, CaseResult]]
 log = logging.getLogger(__name__)
@@ -130,6 +137,24 @@ class Tables:
             else:
                 note = "" if disturbance.gain == 1 else _gain_note(simulators.actions)
                 planned.append(_PlannedRow(replace(row, note=note), case))
+        after_delays = max(number for number, (row, _) in enumerate(planned, 1) if row.family == LATE.family)
+        planned[after_delays:after_delays] = self._plan_shorter_dead_times()
+
+    def _plan_shorter_dead_times(self) -> Iterator[_PlannedRow]:
+        """Plan them if the plant's dead times are parameters. Nothing outside a plant can make an action early."""
+        kind = find_kind(self._plain.environment)
+        names = kind.dead_times()
+        for factor in SHORTER_DEAD_TIMES if names else ():
+            note = f"The shorter dead time is a change of {listed(names)}."
+            row = Row("earlier", f"dead time at {100 * factor:g} %", note=note)
+            try:
+                environment = kind.with_dead_times(factor)
+            except ConfigError as error:
+                yield _PlannedRow(replace(row, skipped=str(error).partition(": ")[2]), None)
+            else:
+                yield _PlannedRow(
+                    row, replace(self._plain, environment=environment, label=row.label, survives_errors=True)
+                )
 
     def fill(self, by_rank: ByRank) -> list[StressTest]:
         """Return the tables with the results of all ranks."""
@@ -190,12 +215,27 @@ class Tables:
             return replace(row, skipped=OWN_END)
         if has_steps and not row.steps and len(lengths) == 1:
             row = replace(row, steps=lengths.pop())
+        # Noise shakes an actuator too, and an operating condition has inputs of its own.
+        if not has_steps and not (case.disturbance and case.disturbance.noise):
+            row = replace(row, limit_cycles=tuple(map(_describe_limit_cycle, results, self._results)))
         return replace(
             row,
             returns=tuple(result.mean_return for result in results),
             outcomes=tuple(results[0].outcomes.values()),
             failed_episodes=results[0].failures,
+            measures=tuple(tuple(result.measures) for result in results),
         )
+
+
+def _describe_limit_cycle(disturbed: Evaluation, plain: Evaluation) -> str:
+    """Say which actuators a disturbance sets oscillating, and how far. The text is empty if there are none."""
+    usual = {one.signal: one.value or 0.0 for one in plain.measures if one.kind == SWING}
+    texts = [
+        f"{one.signal} swings by {rounded(one.value)} {one.unit}".rstrip()
+        for one in disturbed.measures
+        if one.kind == SWING and one.value and one.value > CYCLING_GROWTH * usual[one.signal]
+    ]
+    return listed(texts) if texts else ""
 
 
 def _lengths(results: Sequence[Evaluation]) -> set[int]:

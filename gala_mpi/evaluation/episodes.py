@@ -19,9 +19,11 @@ from gala_mpi.control.controllers import BLOCK_SIZE, BatchController
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.simulators import Episode, Simulators, Step
 from gala_mpi.envs.spaces import Array
+from gala_mpi.envs.steps import REWARD_TERM
 from gala_mpi.episode_means import SUCCESS, info_means
-from gala_mpi.evaluation.measures import Actuation, measure_actuation
+from gala_mpi.evaluation.measures import Actuation, measure_actuation, measure_episode
 from gala_mpi.evaluation.trajectories import StepLog, Trajectory
+from gala_mpi.runs.performance import Measure
 from gala_mpi.settings import EnvironmentConfig
 
 # Agent steps of an episode without a known limit: half an hour of an Atari game.
@@ -45,6 +47,7 @@ class EvaluatedEpisode:
         start: A digest of its first observation.
         digest: A digest of all its observations, actions and rewards.
         actuation: The use of its actuators; None for discrete actions.
+        measures: Its offsets, times outside limits, terms of the reward and the like.
     """
 
     number: int
@@ -58,6 +61,7 @@ class EvaluatedEpisode:
     start: bytes = field(default=b"", compare=False, repr=False)
     digest: bytes = field(default=b"", compare=False, repr=False)
     actuation: Actuation | None = field(default=None, compare=False, repr=False)
+    measures: tuple[Measure, ...] = field(default=(), compare=False, repr=False)
 
 
 def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None = None) -> EnvironmentConfig:
@@ -68,14 +72,20 @@ def laid_out(trained: EnvironmentConfig, episodes: int, simulators: int | None =
     return replace(trained, simulators=count, simulator_groups=1, workers=min(workers, count))
 
 
-def with_all_simulators(of_rank: EnvironmentConfig, episodes: int) -> EnvironmentConfig:
-    """Give a lone evaluating rank the simulators of the whole job, if training dealt them out to its ranks.
+def with_more_simulators(trained: EnvironmentConfig, episodes: int) -> EnvironmentConfig:
+    """Give a lone evaluating rank more simulators, which share a step's cost, unless the user chose their number.
 
-    The policy is then asked for several at once. That gains nothing for workers, or for costly simulators.
+    An environment in Python gets those that training dealt out to all ranks. An FMU, of which a process can hold
+    several, gets a whole block. A base controller may allow only the instances that it has had.
     """
-    if of_rank.total_simulators is None or of_rank.workers or find_kind(of_rank).traits.is_costly:
-        return of_rank
-    return replace(of_rank, simulators=max(of_rank.simulators, min(of_rank.total_simulators, episodes, BLOCK_SIZE)))
+    if trained.total_simulators is None or trained.base_controller:
+        return trained
+    kind = find_kind(trained)
+    wanted = 0 if trained.workers or kind.traits.is_costly else trained.total_simulators
+    if kind.traits.forgets_episodes and not trained.wrapper:
+        info = kind.describe()
+        wanted = BLOCK_SIZE if info.may_share_state and info.most_per_process is None else 0
+    return replace(trained, simulators=max(trained.simulators, min(wanted, episodes, BLOCK_SIZE)))
 
 
 def longest_episode(config: EnvironmentConfig, simulators: Simulators) -> int:
@@ -220,36 +230,39 @@ class Round:
     def _finish_episodes(self, step: Step) -> None:
         for episode in step.episodes:
             if not episode.broken:
-                self._finish(episode, cut=False)
+                self._finish(episode, step, cut=False)
         # A crash in an episode's first step leaves no episode, but it shows in the flags.
         has_crashed = (step.truncated & ~step.valid).reshape(-1, self._agents).any(1)
         self._crashes += has_crashed & ~self._finished
         may_be_cut = self._steps >= self._max_steps
         for episode in self.simulators.under_way if may_be_cut else ():
             if episode.length >= self._max_steps:
-                self._finish(episode, cut=True)
+                self._finish(episode, step, cut=True)
         if self._pauses and (step.episodes or may_be_cut):
             self.simulators.pause(self._finished)
 
-    def _finish(self, episode: Episode, *, cut: bool) -> None:
+    def _finish(self, episode: Episode, step: Step, *, cut: bool) -> None:
         index = episode.env_index
         # A vector that cannot pause runs on.
         if self._finished[index]:
             return
         self._finished[index] = True
         self._running = ~self._finished.repeat(self._agents)
-        trajectory, digest = self._log.finish(index, episode.length)
+        trajectory, digest = self._log.finish(index, episode.length, step)
+        actions = self.simulators.actions
+        actuation = measure_actuation(trajectory, actions)
         self._episodes[index] = EvaluatedEpisode(
             number=self.numbers[index],
             episode_return=episode.episode_return,
             length=episode.length,
             cut=cut,
-            values=dict(episode.values),
+            values={key: value for key, value in episode.values.items() if not key.startswith(REWARD_TERM)},
             crashes=int(self._crashes[index]),
             trajectory=trajectory if self._records and index == 0 else None,
             start=self._starts[index],
             digest=digest,
-            actuation=measure_actuation(trajectory, self.simulators.actions),
+            actuation=actuation,
+            measures=measure_episode(trajectory, actions, actuation, episode.values),
         )
 
 

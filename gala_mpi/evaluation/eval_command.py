@@ -21,10 +21,11 @@ from gala_mpi import output
 from gala_mpi.envs.simulators import Camera
 from gala_mpi.errors import EXIT_OK, EXIT_UNWRITTEN, ConfigError, UsageError, at_home, check_writable
 from gala_mpi.evaluation.cases import Assignment, SensorSpreads, Tables, pooled_deviations
-from gala_mpi.evaluation.eval_report import as_csv, as_json, as_text, draw_plot, tests_as_text, trace_as_csv
+from gala_mpi.evaluation.eval_report import as_csv, as_json, as_text, tests_as_text, trace_as_csv
 from gala_mpi.evaluation.evaluator import Case, CaseResult, Observer, SimulatorDeadlines
 from gala_mpi.evaluation.job import Job, ProtocolOptions, prepare
-from gala_mpi.evaluation.results import Evaluation, conclude, store_stress_test, store_warnings
+from gala_mpi.evaluation.plot import draw_chart
+from gala_mpi.evaluation.results import Evaluation, chart_first_episodes, conclude, store_stress_test, store_warnings
 from gala_mpi.evaluation.video import EpisodeViewer, find_display
 from gala_mpi.files import first_line, write_file
 from gala_mpi.mpi.collective import on_all_ranks
@@ -53,8 +54,8 @@ class EvalOptions(ProtocolOptions):
     json: bool = False
     """Print JSON instead of the table."""
     plot: Path | None = None
-    """Plot the observations, actions and rewards of the first episode against time, beside those of each baseline:
-    .png, .svg or .pdf."""
+    """Plot the observations, actions and rewards of the first episode against time, beside those of each baseline,
+    with set points and limits: .png, .svg or .pdf."""
     trace: Path | None = None
     """Write the same as CSV, with a row for each step."""
     video: Path | None = None
@@ -62,8 +63,8 @@ class EvalOptions(ProtocolOptions):
     watch: bool = False
     """Show the first episode in a window."""
     stress: bool = False
-    """Then run all again under sensor noise, late actions, weaker and stronger actuators, and longer episodes. That
-    takes ten times as many steps. The run's report shows the result."""
+    """Then run all again under sensor noise, late actions, a task's shorter dead time, weaker and stronger actuators,
+    and longer episodes. That takes about ten times as many steps. The run's report shows the result."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -199,7 +200,7 @@ class _EvaluatingRank:
             if self._viewer:
                 observers.append(self._viewer.observe)
                 cleanup.callback(self._viewer.close, whole=False)
-            return self._runner.run_plain(observers, keeps_trajectory=bool(options.plot or options.trace))
+            return self._runner.run_plain(observers)
 
     def _report(self, parts: Sequence[CaseResult]) -> tuple[list[Evaluation], bool]:
         """Print and store the results of the plain case. Return them, and whether all files were written."""
@@ -266,8 +267,12 @@ def _write_files(options: EvalOptions, results: Sequence[Evaluation]) -> bool:
     if options.trace:
         contents[options.trace] = trace_as_csv(results)
     if options.plot:
-        contents[options.plot] = draw_plot(results, options.plot.suffix)
-    if (first := results[0].episodes[0].trajectory) and first.left_out:
+        chart = chart_first_episodes(results)
+        if len(chart.controllers) < len(results):
+            shown = f"{len(chart.controllers)} of {len(results)}"
+            log.warning("--plot shows %s policies and baselines; --trace has all", shown)
+        contents[options.plot] = draw_chart(chart, options.plot.suffix)
+    if (options.plot or options.trace) and (first := results[0].episodes[0].trajectory) and first.left_out:
         log.warning("--plot and --trace show only the first %d numbers of an observation", len(first.observations))
     is_written = True
     for path, content in contents.items():

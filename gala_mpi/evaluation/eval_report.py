@@ -1,53 +1,36 @@
-"""The outputs of `eval`: its tables, JSON, a row for each episode, and the first episode as a trace and a plot."""
+"""The outputs of `eval`: its tables, JSON, a row for each episode, and the first episode as a trace."""
 
 from __future__ import annotations
 
-import contextlib
 import csv
 import io
 import json
-import logging
-import os
-import textwrap
-import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
+from gala_mpi.control.stages import NEAR_BOUND
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import coverage
 from gala_mpi.evaluation.episodes import EvaluatedEpisode
 from gala_mpi.evaluation.job import Job
-from gala_mpi.evaluation.measures import NEAR_BOUND
+from gala_mpi.evaluation.measures import MOST_ACTUATORS
 from gala_mpi.evaluation.results import Estimate, Evaluation
 from gala_mpi.evaluation.trajectories import Trajectory
 from gala_mpi.formats import as_cell
 from gala_mpi.runs.evaluations import UNDECIDED, ConditionTest, StressTest, listed
+from gala_mpi.runs.performance import TRAVEL, tabulate
 from gala_mpi.settings.environment import format_changes
 from gala_mpi.signals import distinct
 from gala_mpi.units import format_count
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-
 COLUMNS = ("policy", "game", "return", "length", "cut")
-MOST_ACTUATORS = 8
-# With more observations, or more actions, each controller gets a map of them, and not a line for each.
-MOST_PANELS = 6
-# Signals with names have units of their own, which one colour scale serves badly.
-MOST_NAMED_PANELS = 16
-# The characters that fit beside a panel, and the names that fit beside a map.
-LABEL_WIDTH = 20
-MAP_LABELS = 6
-MOST_CONTROLLERS = 6
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#555555")
-DASHES = ("-", "--", "-.", ":")
-log = logging.getLogger(__name__)
+# The characters of a term of the reward, or of another name, that fit a table.
+NAME_WIDTH = 60
 
 
 def _protocol(job: Job) -> dict[str, Any]:
@@ -109,6 +92,7 @@ def as_json(job: Job, results: Sequence[Evaluation], tests: Sequence[StressTest]
             **{name: asdict(value) for name, value in one.estimates.items()},
             **({"info": one.info, "info_episodes": one.info_episodes} if one.info else {}),
             **({"actuators": list(map(asdict, one.actuators))} if one.actuators else {}),
+            **({"measures": list(map(asdict, one.measures))} if one.measures else {}),
         }
         for one in results
     ]
@@ -183,6 +167,18 @@ def _on_actuators(results: Sequence[Evaluation]) -> list[str]:
     return _table([["actuator", "moved by", "travel per episode", "largest change", at_bound], *rows]) if rows else []
 
 
+def measures_as_text(results: Sequence[Evaluation], *, with_travel: bool = True) -> list[str]:
+    """Make the lines of a table with each controller's measures, and an empty one. There are none if none applies."""
+    rows = [row for row in tabulate([one.measures for one in results]) if with_travel or row[0] != TRAVEL]
+    return _measure_table([["measure", "of", *(one.policy for one in results)], *rows]) if rows else []
+
+
+def _measure_table(rows: list[list[str]]) -> list[str]:
+    return _table(
+        [[cell if len(cell) <= NAME_WIDTH else f"{cell[: NAME_WIDTH - 3]}..." for cell in row] for row in rows]
+    )
+
+
 def as_text(job: Job, results: Sequence[Evaluation], viewed: EvaluatedEpisode | None, video: Path | None) -> str:
     """Make the table, with the protocol above it and the comparison with baselines below.
 
@@ -218,6 +214,7 @@ def as_text(job: Job, results: Sequence[Evaluation], viewed: EvaluatedEpisode | 
     ]
     if gains:
         lines += _table([["policy", "compared with", "difference of means", "outcome"], *gains])
+    lines += measures_as_text(results, with_travel=False)
     lines += _on_actuators(results)
     if len(results[0].episodes) > 1:
         paired = "; of a difference, Student's t over pairs with the same seed" if gains else ""
@@ -245,11 +242,17 @@ def tests_as_text(tests: Sequence[StressTest]) -> str:
     lines = []
     for test in tests:
         if isinstance(test, ConditionTest):
-            lines += ["", "Mean returns in each operating condition:", "", *_returns_table(test)]
+            lines += ["", "Mean returns in each operating condition:", "", *_returns_table(test), *_on_measures(test)]
             lines += [*test.failures(), test.worst_line(), *test.first_defeats()]
         else:
-            lines += ["", "Mean returns under stress:", "", *_returns_table(test), *_on_stress(test)]
+            lines += ["", "Mean returns under stress:", "", *_returns_table(test), *_on_measures(test)]
+            lines += _on_stress(test)
     return "\n".join(lines)
+
+
+def _on_measures(test: StressTest) -> Iterator[str]:
+    for caption, rows in test.measure_tables():
+        yield from (f"{caption}:", "", *_measure_table(rows))
 
 
 def _returns_table(test: StressTest) -> list[str]:
@@ -270,7 +273,7 @@ def _on_stress(test: StressTest) -> list[str]:
             ending.append("Where it is undecided, it may be behind: raise --episodes.")
         if not ending and not test.failures():
             ending = ["Under no disturbance does it fall behind a baseline."]
-    return [*test.notes(), *test.failures(), *ending]
+    return [*test.notes(), *test.failures(), *test.limit_cycles(), *ending]
 
 
 def _table(rows: list[list[str]]) -> list[str]:
@@ -329,103 +332,3 @@ def _shortest(values: Array) -> list[str]:
     with np.errstate(over="ignore"):
         narrow = values.astype(np.float32)
     return [str(short if short == value else value) for short, value in zip(narrow, values, strict=True)]
-
-
-def draw_plot(results: Sequence[Evaluation], suffix: str) -> bytes:
-    """Draw an image in the format of a file's `suffix`. With too many controllers, the last policies are left out."""
-    # A notebook's session leaves one in the environment on which the import fails.
-    os.environ["MPLBACKEND"] = "Agg"
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
-
-    plotted = sorted(results, key=lambda one: one is not results[0] and one.update is not None)[:MOST_CONTROLLERS]
-    if len(plotted) < len(results):
-        log.warning("--plot shows %d of %d policies and baselines; --trace has all", len(plotted), len(results))
-    quantities = list(_quantities([_trajectory(one) for one in plotted]))
-    image = io.BytesIO()
-    rows = sum(len(plotted) if values[0].ndim > 1 else 1 for _, values in quantities)
-    first = _trajectory(plotted[0])
-    period_s = first.signals.period_s
-    spacing = period_s or 1
-    # A user's names may hold dollar signs.
-    with (
-        rc_context({"text.parse_math": False, "axes.formatter.useoffset": False, "font.size": 9}),
-        _one_glyph_warning(),
-    ):
-        figure = Figure(figsize=(9, 1 + 1.5 * rows), layout="constrained")
-        axes = list(figure.subplots(rows, sharex=True, squeeze=False)[:, 0])
-        free = iter(axes)
-        for name, values in quantities:
-            if values[0].ndim > 1:
-                _draw_maps([next(free) for _ in plotted], name, values, plotted, spacing)
-            else:
-                _draw_lines(next(free), name, values, spacing)
-        longest = max(len(values) for values in quantities[-1][1])
-        xlabel = "time in the first episode [s]" if period_s else "step of the first episode"
-        axes[-1].set(xlabel=xlabel, xlim=(-0.5 * spacing, (longest - 0.5) * spacing))
-        labels = [f"{one.policy}: return {one.episodes[0].episode_return:.4g}" for one in plotted]
-        figure.legend(axes[-1].lines, labels, loc="outside upper center", ncols=min(len(plotted), 3), frameon=False)
-        figure.savefig(image, format=suffix.lower().removeprefix("."), dpi=120)
-    return image.getvalue()
-
-
-@contextlib.contextmanager
-def _one_glyph_warning() -> Iterator[None]:
-    """Join into one the warnings that Matplotlib gives, with its source, for each character that its font lacks."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", "Glyph")
-        yield
-    glyphs = "the font lacks characters of some names; set font.family in matplotlibrc, or see them in --trace"
-    for text in dict.fromkeys(glyphs if "Glyph" in str(one.message) else str(one.message) for one in caught):
-        log.warning("--plot: %s", text)
-
-
-def _declared(trajectory: Trajectory, kind: str) -> list[str]:
-    """List the names of the observations or the actions, if the environment has declared them."""
-    return list(getattr(trajectory, f"{kind}s")) if getattr(trajectory.signals, f"{kind}s") else []
-
-
-def _quantities(trajectories: Sequence[Trajectory]) -> Iterator[tuple[str, list[Array]]]:
-    """Yield each quantity's name, and each controller's values: (T,) for a line, or (T, n) for a map."""
-    first = trajectories[0]
-    tables = [np.array(one.steps) for one in trajectories]
-    first_action = len(first.observations)
-    for kind, names, start in (("observation", first.observations, 0), ("action", first.actions, first_action)):
-        parts = [table[:, :, start : start + len(names)].reshape(len(table), -1) for table in tables]
-        declared = _declared(first, kind)
-        labels = [textwrap.fill(name, LABEL_WIDTH, max_lines=4) for name in declared] or names
-        each = [f"agent {agent}\n" * (first.agents > 1) + name for agent in range(first.agents) for name in labels]
-        if len(each) > (MOST_NAMED_PANELS if declared else MOST_PANELS):
-            yield kind, parts
-        else:
-            yield from ((name, [part[:, column] for part in parts]) for column, name in enumerate(each))
-    yield "reward" + ", sum of agents" * (first.agents > 1), [np.nansum(table[:, :, -1], 1) for table in tables]
-
-
-def _draw_lines(panel: Axes, name: str, values: Sequence[Array], spacing: float) -> None:
-    for number, line in enumerate(values):
-        style = DASHES[number % len(DASHES)]
-        marker = "o" if len(line) == 1 else ""
-        times = spacing * np.arange(len(line))
-        panel.plot(times, line, color=COLOURS[number], linestyle=style, linewidth=1.3, marker=marker, zorder=9 - number)
-    panel.set_ylabel(name)
-    panel.grid(alpha=0.25)
-
-
-def _draw_maps(
-    panels: list[Axes], name: str, values: Sequence[Array], plotted: Sequence[Evaluation], spacing: float
-) -> None:
-    low = min(map(np.nanmin, values))
-    high = max(map(np.nanmax, values))
-    for panel, table, one in zip(panels, values, plotted, strict=True):
-        extent = -0.5 * spacing, (len(table) - 0.5) * spacing, -0.5, table.shape[1] - 0.5
-        drawn = panel.imshow(
-            table.T, aspect="auto", origin="lower", interpolation="nearest", vmin=low, vmax=high, extent=extent
-        )
-        if declared := _declared(_trajectory(one), name):
-            ticks = np.linspace(0, len(declared) - 1, MAP_LABELS).round().astype(int)
-            panel.set_yticks(ticks, [declared[index][: 2 * LABEL_WIDTH] for index in ticks])
-        else:
-            panel.set_ylabel(f"{name} index")
-        panel.set_title(one.policy, loc="left", fontsize="medium")
-    panels[0].figure.colorbar(drawn, ax=panels, label=name, pad=0.01)

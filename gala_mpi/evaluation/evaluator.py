@@ -4,7 +4,8 @@
 
 A `reset` often restores less than the whole state: a solver's time runs on, or a generator with a seed of its own.
 So each controller gets new simulators with the same indices and seeds, and runs the same rounds on them in order.
-The old ones close first, so a process never holds more instances than the settings allow.
+The old ones close first, so a process never holds more instances than the settings allow. A plant that is made anew for
+each episode keeps its simulators instead, if they repeat the first steps after the first controller has used them.
 """
 
 from __future__ import annotations
@@ -68,6 +69,7 @@ class FreshSimulators:
     Attributes:
         current: The simulators in use now.
         has_failed: Set it after an error: `renew` then replaces even those that are `kept`.
+        repeats: Set it once used simulators have repeated an episode. `renew` then keeps them until one crashes.
         no_worker: Why a model that was to have its own process is in this one; empty otherwise.
     """
 
@@ -96,6 +98,7 @@ class FreshSimulators:
         self.kept = kept or self._kind.traits.resets_exactly or not self._kind.traits.can_be_remade
         self._used = False
         self.has_failed = False
+        self.repeats = False
         seed_at_start(*stream)
         check_environment(config)
         # A module that seeds or draws does so only at its first import.
@@ -140,7 +143,8 @@ class FreshSimulators:
         Raises ConfigError.
         """
         wanted = replace(config, workers=self._config.workers)
-        if self.has_failed or (self._used and not self.kept) or wanted != self._config:
+        is_as_new = self.kept or (self.repeats and not self.current.restarts.events)
+        if self.has_failed or (self._used and not is_as_new) or wanted != self._config:
             self._remake(wanted)
         self._used = True
 
@@ -322,6 +326,7 @@ class Evaluator:
         self._is_untried = is_untried
         self._opening: _Opening | None = None
         self._can_replay = False
+        self._has_tried_reuse = False
 
     def evaluate(
         self,
@@ -370,11 +375,7 @@ class Evaluator:
         if opening is None or not self._can_replay:
             return
         self._renew(opening.case)
-        self.simulators.current.transcriber = None
-        again = _Opening(opening.case, opening.numbers, len(opening.actions))
-        shortened = replace(opening.case, max_steps=len(opening.actions), records=False)
-        self._run_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
-        if self.simulators.current.restarts.events or again.is_like(opening):
+        if self.simulators.repeats or self._replays(opening) or self.simulators.current.restarts.events:
             return
         state = "that its reset does not restore" if self.simulators.kept else "outside its instance"
         log.warning(
@@ -406,7 +407,32 @@ class Evaluator:
         every = [_Series(number, ordered[first::count]) for first in range(count) for number in range(controllers)]
         return every[rank::ranks]
 
+    def _replays(self, opening: _Opening) -> bool:
+        """Return whether the current simulators give the same results again in the first steps."""
+        simulators = self.simulators.current
+        transcriber = simulators.transcriber
+        simulators.transcriber = None
+        again = _Opening(opening.case, opening.numbers, len(opening.actions))
+        shortened = replace(opening.case, max_steps=len(opening.actions), records=False)
+        self._run_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
+        simulators.transcriber = transcriber
+        return again.is_like(opening)
+
+    def _try_reuse(self, case: Case) -> None:
+        """Find out once whether used simulators can serve further controllers, which spares starting their workers."""
+        opening = self._opening
+        if opening is None or self._has_tried_reuse:
+            return
+        self._has_tried_reuse = True
+        environment = opening.case.environment
+        # A wrapper may remember anything.
+        forgets = find_kind(environment).traits.forgets_episodes and not environment.wrapper
+        is_sound = self._can_replay and not (self.simulators.has_failed or self.simulators.current.restarts.events)
+        if forgets and is_sound and case.environment == environment:
+            self.simulators.repeats = self._replays(opening)
+
     def _renew(self, case: Case) -> None:
+        self._try_reuse(case)
         try:
             with self._monitor.around_start():
                 self.simulators.renew(case.environment)

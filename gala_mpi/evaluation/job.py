@@ -56,7 +56,8 @@ class ProtocolOptions(RunOptions):
     """Atari: probability that the emulator repeats the previous action; by default that of the run."""
     simulators: int | None = None
     """Environment instances of each rank, of which at most 8 are used. By default as many as in training, in worker
-    processes if the run had them. A single rank takes the --total-simulators of an environment in Python."""
+    processes if the run had them. Unless the run was given --simulators, a single rank takes the --total-simulators of
+    an environment in Python, and 8 of an FMU."""
     action_masks: bool | None = None
     """Without a run: have the random baseline choose only actions that the environment allows. By default it does if
     the first reset offers a mask."""

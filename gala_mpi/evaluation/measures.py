@@ -1,18 +1,45 @@
-"""What an engineer measures in an episode, besides its return."""
+"""What an engineer measures in an episode, besides its return, and the summaries of several episodes.
+
+`MEANINGS` in `gala_mpi.runs.performance` defines the measures.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import math
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 from gymnasium.spaces import Box
 
+from gala_mpi.control.stages import NEAR_BOUND
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, has_bounds
+from gala_mpi.envs.steps import REWARD_TERM
 from gala_mpi.evaluation.trajectories import Trajectory
+from gala_mpi.runs.performance import OFFSET, OVERSHOOT, SETTLING, SWING, TERM, TIME_OUTSIDE, TRAVEL, VIOLATION, Measure
+from gala_mpi.signals import printable
 
-# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
-NEAR_BOUND = 0.01
+# Further actuators would make tables too long to read.
+MOST_ACTUATORS = 8
+# The share of an episode, at its end, in which an error is an offset.
+OFFSET_SHARE = 0.1
+# The share of a step within which a signal has settled, and the fewest periods for which it must stay there.
+SETTLED_SHARE = 0.05
+SETTLED_STEPS = 5
+# An episode's start counts as a step if its error is at least this share of the largest that follows.
+START_SHARE = 0.5
+# An oscillation is sought in this share of an episode, at its end, but at least among so many peaks and troughs.
+SWING_SHARE = 0.4
+FEWEST_TURNS = 5
+# It spans at least this share of the actuator's range, and keeps this share of its largest size.
+LEAST_SWING = 0.05
+KEPT_SWING = 0.8
+# Its periods vary by at most this share. Those of white noise vary by a third or more.
+PERIOD_SPREAD = 0.2
+# What the terms leave of the return, if that is more than rounding.
+REST = "failures and wrappers"
+REST_SHARE = 1e-6
 
 
 @dataclass(frozen=True)
@@ -71,3 +98,155 @@ def summarise_actuators(episodes: Sequence[Actuation]) -> list[Actuator]:
     at_bound = np.sum([one.steps_at_bound for one in episodes], 0) / max(sum(one.steps for one in episodes), 1)
     columns = zip(episodes[0].names, travel.tolist(), largest.tolist(), at_bound.tolist(), strict=True)
     return [Actuator(*column) for column in columns]
+
+
+def measure_episode(
+    trajectory: Trajectory, actions: Actions, actuation: Actuation | None, values: Mapping[str, float]
+) -> tuple[Measure, ...]:
+    """Take the measures of one episode that apply to its environment. A settling time may be infinite.
+
+    Args:
+        trajectory: Its steps.
+        actions: The environment's actions.
+        actuation: The totals of its actuators, unless they are discrete.
+        values: Its info values, among which are the sums of the reward's terms.
+    """
+    measures = [*_measure_tracking(trajectory), *_measure_limits(trajectory)]
+    if actuation and isinstance(box := actions.space, Box):
+        ranges = np.where(has_bounds(box), box.high.astype(np.float64) - box.low, np.nan).ravel().tolist()
+        for index, span in enumerate(ranges[:MOST_ACTUATORS]):
+            signal = actions.signal(index)
+            name = printable(signal.name)
+            swing = max(lasting_swing(line, span) for line in trajectory.applied[..., index].T)
+            measures.append(Measure(TRAVEL, name, printable(signal.unit), float(actuation.travel[index])))
+            measures.append(Measure(SWING, name, printable(signal.unit), swing))
+    terms = {key.removeprefix(REWARD_TERM): value for key, value in values.items() if key.startswith(REWARD_TERM)}
+    return *measures, *(Measure(TERM, printable(label), "", value) for label, value in terms.items())
+
+
+def _describe(trajectory: Trajectory, column: int) -> tuple[str, str]:
+    """Return the name and the unit of an observation that has a goal."""
+    signal = trajectory.signals.observations[column]
+    return printable(signal.name), printable(signal.unit)
+
+
+def _time(kind: str, name: str, steps: float, trajectory: Trajectory) -> Measure:
+    period_s = trajectory.signals.period_s
+    return Measure(kind, name, "s" if period_s else "steps", steps * (period_s or 1.0))
+
+
+def _measure_tracking(trajectory: Trajectory) -> Iterator[Measure]:
+    for tracking in trajectory.signals.goals.tracked:
+        name, unit = _describe(trajectory, tracking.signal)
+        set_point = trajectory.set_point(tracking)
+        errors = trajectory.observed(tracking.signal) - set_point
+        late = errors[-math.ceil(OFFSET_SHARE * len(trajectory.steps)) :]
+        yield Measure(OFFSET, name, unit, abs(float(late.mean())))
+        if (response := step_response(errors, set_point)) is not None:
+            steps = settling_steps(response)
+            # What follows once it has settled is due to something else, such as a load.
+            transient = response if steps == math.inf else response[: int(1.5 * steps) + SETTLED_STEPS]
+            yield Measure(OVERSHOOT, name, "%", 100 * max(float(transient.max()), 0.0))
+            yield _time(SETTLING, name, steps, trajectory)
+
+
+def step_response(errors: Array, set_point: Array) -> Array | None:
+    """Return the `errors` from the set point's largest step until its next change, as shares of that step.
+
+    Without a step, the start of the episode counts as one. The result is None if the set point never holds, or if the
+    signal starts near it.
+    """
+    begins = np.flatnonzero(np.diff(set_point, prepend=np.nan))
+    ends = np.append(begins[1:], len(errors))
+    holds = [(int(begin), int(end)) for begin, end in zip(begins, ends, strict=True) if end - begin > SETTLED_STEPS]
+    if not holds:
+        return None
+    jumps = np.diff(set_point, prepend=set_point[0])
+    begin, end = max(holds, key=lambda hold: abs(float(jumps[hold[0]])))
+    response: Array = errors[begin:end]
+    size = float(jumps[begin] if begin else -response[0])
+    if not size or (not begin and abs(size) < START_SHARE * np.abs(response).max()):
+        return None
+    return response / size
+
+
+def settling_steps(response: Array) -> float:
+    """Count the steps after which a response stays near 0 for half as long again or to its end. They may be inf."""
+    outside = np.flatnonzero(np.abs(response) > SETTLED_SHARE)
+    entries = np.append(0, outside + 1)
+    stays = np.append(outside, len(response)) - entries
+    is_settled = stays >= np.maximum(entries / 2, SETTLED_STEPS)
+    is_settled[-1] = stays[-1] >= SETTLED_STEPS
+    return float(entries[is_settled.argmax()]) if is_settled.any() else math.inf
+
+
+def _measure_limits(trajectory: Trajectory) -> Iterator[Measure]:
+    for limit in trajectory.signals.goals.limits:
+        name, unit = _describe(trajectory, limit.signal)
+        # No controller answers for the start.
+        values = trajectory.observed(limit.signal)[1:]
+        beyond = np.maximum(limit.low - values, values - limit.high)
+        yield _time(TIME_OUTSIDE, name, int(np.count_nonzero(beyond > 0)), trajectory)
+        yield Measure(VIOLATION, name, unit, max(float(beyond.max()), 0.0))
+
+
+def lasting_swing(actions: Array, span: float) -> float:
+    """Return the size, from peak to peak, of a regular oscillation that lasts to the end of `actions` (T,), or 0.
+
+    `span` is the actuator's range. If it is NaN, that of the actions stands for it.
+    """
+    first = int((1 - SWING_SHARE) * len(actions))
+    least = LEAST_SWING * (span if span > 0 else actions.max() - actions.min())
+    if not actions[first:].max() - actions[first:].min() > least:
+        return 0.0
+    turns = _turning_points(actions.tolist(), least)
+    turns = turns[-max(sum(turn >= first for turn in turns), FEWEST_TURNS) :]
+    if len(turns) < FEWEST_TURNS:
+        return 0.0
+    periods = np.subtract(turns[2:], turns[:-2])
+    swings = np.abs(np.diff(actions[turns]))
+    is_regular = periods.std() <= PERIOD_SPREAD * periods.mean()
+    # The last turn shows only once the actuator has moved on.
+    lasts = len(actions) - turns[-1] <= periods.mean() + 1 and turns[0] <= len(actions) * (1 - SWING_SHARE / 2)
+    is_kept = swings[-2:].sum() >= KEPT_SWING * (swings[1:] + swings[:-1]).max()
+    return float(swings[-2:].mean()) if is_regular and lasts and is_kept else 0.0
+
+
+def _turning_points(values: list[float], least: float) -> list[int]:
+    """List the places of the peaks and troughs after which the values turn back by more than `least`."""
+    turns = []
+    direction = 1
+    place = 0
+    extreme = values[0]
+    for index, value in enumerate(values):
+        change = direction * (value - extreme)
+        if change < -least:
+            turns.append(place)
+            direction = -direction
+        elif not change > 0:
+            continue
+        place = index
+        extreme = value
+    return [turn for turn in turns if turn]
+
+
+def summarise_measures(episodes: Sequence[Sequence[Measure]], mean_return: float) -> list[Measure]:
+    """Summarise each measure over the episodes that have it. The terms of the reward add up to `mean_return`."""
+    by_key: dict[Measure, list[float]] = {}
+    for one in (one for measures in episodes for one in measures):
+        by_key.setdefault(replace(one, value=None), []).append(math.inf if one.value is None else one.value)
+    summaries = []
+    for key, values in by_key.items():
+        if key.kind == TERM:
+            # An episode that fails at once has no terms.
+            value = math.fsum(values) / len(episodes)
+        elif key.kind in (OVERSHOOT, SETTLING, SWING):
+            # A small step of the set point would outweigh all others, and a late load can look like a cycle.
+            value = statistics.median(values)
+        else:
+            value = max(values) if key.kind == VIOLATION else statistics.fmean(values)
+        summaries.append(replace(key, value=value if math.isfinite(value) else None))
+    terms = [one.value or 0.0 for one in summaries if one.kind == TERM]
+    if terms and abs(rest := mean_return - math.fsum(terms)) > REST_SHARE * sum(map(abs, terms)):
+        summaries.append(Measure(TERM, REST, "", rest))
+    return summaries

@@ -20,10 +20,12 @@ import numpy.typing as npt
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.episode_means import info_means
 from gala_mpi.errors import UsageError
+from gala_mpi.evaluation.chart import make_chart
+from gala_mpi.evaluation.choice import choose
 from gala_mpi.evaluation.episodes import EvaluatedEpisode, cap_failures, shortfalls
 from gala_mpi.evaluation.evaluator import CaseResult
 from gala_mpi.evaluation.job import Job
-from gala_mpi.evaluation.measures import Actuator, summarise_actuators
+from gala_mpi.evaluation.measures import Actuator, summarise_actuators, summarise_measures
 from gala_mpi.evaluation.options import RUN
 from gala_mpi.files import first_line
 from gala_mpi.runs.evaluations import (
@@ -35,6 +37,7 @@ from gala_mpi.runs.evaluations import (
     write_stress_test,
 )
 from gala_mpi.runs.json_files import EVAL_WARNINGS_FILE, add_eval_warnings
+from gala_mpi.runs.performance import PERFORMANCE_FILE, Chart, Measure, Performance, write_performance
 from gala_mpi.runs.run_folder import read_run_id, trained_config
 from gala_mpi.runs.stored_settings import ATARI_TASK
 from gala_mpi.runs.trend import student_quantile
@@ -172,6 +175,14 @@ class Evaluation:
         return summarise_actuators([episode.actuation for episode in self.episodes if episode.actuation])
 
     @property
+    def measures(self) -> list[Measure]:
+        """Offset, overshoot, settling time, time outside limits, travel and terms of the reward, where they apply.
+
+        Each has a `kind`, the name of its `signal`, a `unit` and a `value`, which is None if a signal never settles.
+        """
+        return summarise_measures([episode.measures for episode in self.episodes], self.mean_return)
+
+    @property
     def info(self) -> dict[str, float]:
         """The mean of each `log_info` key over the episodes that gave it, and the share of all with `is_success`."""
         return {key: mean.value for key, mean in info_means([episode.values for episode in self.episodes]).items()}
@@ -251,7 +262,7 @@ def caveats(job: Job, one: Evaluation) -> Iterator[str]:
 
 
 def conclude(job: Job, parts: Sequence[CaseResult], *, borrowed: bool = False) -> list[Evaluation]:
-    """Summarise the ranks' `parts` of the plain case, log the caveats, and store the comparison for the run's report.
+    """Summarise the ranks' `parts` of the plain case, log the caveats, and store the results for the run's report.
 
     If the environment was `borrowed` from the caller, nothing is known of its settings.
     """
@@ -259,6 +270,8 @@ def conclude(job: Job, parts: Sequence[CaseResult], *, borrowed: bool = False) -
     for warning in (text for result in results for text in caveats(job, result)):
         log.warning("%s", warning)
     store_comparison(job, results, borrowed=borrowed)
+    if not borrowed:
+        store_performance(job, results)
     return results
 
 
@@ -295,6 +308,37 @@ def store_comparison(job: Job, results: Sequence[Evaluation], *, borrowed: bool 
             for name, baseline in one.baselines.items()
         ]
         add_comparisons(options.run, read_run_id(options.run, RUN), comparisons)
+
+
+def chart_first_episodes(results: Sequence[Evaluation]) -> Chart:
+    """Chart the first episode of the first controller, then those of the baselines, and of other policies that fit."""
+    ordered = sorted(results, key=lambda one: one is not results[0] and one.update is not None)
+    return make_chart({one.policy: one.episodes[0] for one in ordered})
+
+
+def store_performance(job: Job, results: Sequence[Evaluation]) -> None:
+    """Store the measures and the first episodes, if they are of the run's policy on its own environment.
+
+    Somebody else's run is left alone, and a failure is only a warning.
+    """
+    run = job.options.run
+    if run is None or not job.checkpoints or not os.access(run, os.W_OK):
+        return
+    with _storing(run / PERFORMANCE_FILE, "the plant's signals"):
+        choice = choose(run)
+        ordered = sorted(results, key=lambda one: one.update is None or not choice.is_named(one.policy))
+        if not choice.is_named(ordered[0].policy) or any(_changes(job, trained_config(run, RUN).environment, results)):
+            return
+        trajectory = ordered[0].episodes[0].trajectory
+        performance = Performance(
+            policies={one.policy: tuple(one.measures) for one in ordered if one.update is not None},
+            baselines={one.policy: tuple(one.measures) for one in ordered if one.update is None},
+            chart=chart_first_episodes(ordered) if trajectory and trajectory.observations else None,
+            episodes=len(results[0].episodes),
+            greedy=bool(job.options.greedy),
+            checkpoints=job.checkpoints,
+        )
+        write_performance(run, read_run_id(run, RUN), performance)
 
 
 def store_stress_test(job: Job, plain: Sequence[Evaluation], test: StressTest) -> None:

@@ -15,7 +15,7 @@ from gala_mpi.control.controllers import RANDOM, BatchController, make_baseline
 from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.errors import ConfigError
-from gala_mpi.evaluation.episodes import laid_out, longest_episode, with_all_simulators
+from gala_mpi.evaluation.episodes import laid_out, longest_episode, with_more_simulators
 from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, FreshSimulators, Monitor, Observer
 from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.policy import as_trained, check_unedited, make_again, place_simulators
@@ -71,7 +71,7 @@ class JobRunner:
         if borrowed:
             inherited = replace(inherited, simulators=1, workers=0, max_env_restarts=0)
         is_fixed = borrowed or make is not None or options.simulators is not None or ranks > 1
-        environment = inherited if is_fixed else with_all_simulators(inherited, episodes)
+        environment = inherited if is_fixed else with_more_simulators(inherited, episodes)
 
         def make_simulators(environment: EnvironmentConfig) -> FreshSimulators:
             site = place_simulators(options.run, job.config, options.seed, rank * environment.simulators)
@@ -106,15 +106,16 @@ class JobRunner:
             self.controllers = self._make_controllers()
             on_error.pop_all()
 
-    def run_plain(self, observers: Sequence[Observer] = (), *, keeps_trajectory: bool = False) -> CaseResult:
+    def run_plain(self, observers: Sequence[Observer] = ()) -> CaseResult:
         """Run this rank's part of the plain case, and record its transitions if the options say so.
 
-        The `observers` follow the first controller. Raises what `Evaluator.evaluate` raises.
+        Each controller's first episode keeps its trajectory, and the `observers` follow the first controller.
+        Raises what `Evaluator.evaluate` raises.
         """
         simulators = self.evaluator.simulators
         folder = self._job.options.record_transitions
         file = record_evaluation(self._job.config, simulators.current, folder, self._rank) if folder else None
-        case = replace(self.plain, records=keeps_trajectory)
+        case = replace(self.plain, records=True)
         try:
             (result,) = self.evaluator.evaluate(
                 self.controllers, [case], rank=self._rank, ranks=self._ranks, observers=observers

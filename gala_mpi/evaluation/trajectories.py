@@ -13,7 +13,7 @@ import numpy as np
 from gala_mpi.envs.simulators import Simulators, Step
 from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools
-from gala_mpi.signals import Signals
+from gala_mpi.signals import Signals, Tracking
 
 # A whole flow field in each step of a trajectory would fill the memory, and no table or plot could show it.
 MOST_OBSERVATIONS = 1000
@@ -33,6 +33,7 @@ class Trajectory:
         signals: What the environment declares.
         steps: (T, agents, observations + actions + 1), float64: the observation before the action, the action and its
             reward. The row of an agent that did not act is NaN.
+        last: The observations (agents, observations) after the last step.
     """
 
     observations: list[str]
@@ -41,13 +42,17 @@ class Trajectory:
     left_out: int
     signals: Signals
     steps: Array
+    last: Array
 
     @classmethod
     def empty(cls, simulators: Simulators, most_observations: int) -> Trajectory:
-        """Make one without steps, for the actions and the first observations of these simulators."""
+        """Make one without steps, for these simulators' actions, first observations, and those that have goals."""
         space = simulators.observations.unmasked
         numbers = np.flatnonzero(np.concatenate([np.full(part.size, part.sides is None) for part in space.parts]))
-        columns = numbers[:most_observations]
+        goals = simulators.chain.signals.goals
+        watched = [one.signal for one in goals.limits]
+        watched += [column for one in goals.tracked for column in (one.signal, one.set_point) if column is not None]
+        columns = np.array(sorted({*numbers[:most_observations].tolist(), *watched}), np.intp)
         return cls(
             observations=[space.element(column) for column in columns],
             actions=[simulators.actions.signal(index).label for index in range(simulators.actions.count)],
@@ -55,6 +60,7 @@ class Trajectory:
             left_out=len(numbers) - len(columns),
             signals=simulators.chain.signals,
             steps=np.zeros((0, simulators.agents, len(columns) + simulators.actions.count + 1)),
+            last=np.zeros((simulators.agents, len(columns))),
         )
 
     @property
@@ -67,11 +73,26 @@ class Trajectory:
         """The actions (T, agents, k)."""
         return self.steps[..., len(self.columns) : -1]
 
+    def place(self, column: int) -> int:
+        """Return the place among `observations` of a flat row's column."""
+        return int(np.searchsorted(self.columns, column))
+
+    def observed(self, column: int) -> Array:
+        """Return the first agent's values (T + 1,) of a flat row's column, from the reset to the end."""
+        place = self.place(column)
+        return np.append(self.steps[:, 0, place], self.last[0, place])
+
+    def set_point(self, tracking: Tracking) -> Array:
+        """Return the set point (T + 1,) of a tracked signal."""
+        if tracking.set_point is None:
+            return np.full(len(self.steps) + 1, tracking.constant)
+        return self.observed(tracking.set_point)
+
 
 class StepLog:
     """Follows one episode in each of the first `episodes` simulators.
 
-    If it `records`, the first trajectory has the observations. The others have only actions and rewards.
+    If it `records`, the first trajectory has the observations. The others have only those with goals.
     """
 
     def __init__(self, simulators: Simulators, episodes: int, *, records: bool) -> None:
@@ -98,14 +119,16 @@ class StepLog:
         if len(self._pending) * observations.nbytes > MOST_PENDING_BYTES:
             self._sort_pending()
 
-    def finish(self, index: int, length: int) -> tuple[Trajectory, bytes]:
+    def finish(self, index: int, length: int, step: Step) -> tuple[Trajectory, bytes]:
         """Return the last `length` steps of a simulator, and a digest of all its observations, actions and rewards.
 
-        Earlier steps are those of episodes that a crash broke off.
+        `step` is its last one. Earlier steps are those of episodes that a crash broke off.
         """
         self._sort_pending()
         steps = np.concatenate(self._tables.pop(index))[-length:]
-        return replace(self._blanks[index], steps=steps), self._digests[index].digest()
+        blank = self._blanks[index]
+        last = step.last_observations().reshape(self._simulators, blank.agents, -1)[index][:, blank.columns]
+        return replace(blank, steps=steps, last=last.astype(np.float64)), self._digests[index].digest()
 
     def _sort_pending(self) -> None:
         if not self._pending:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
@@ -40,6 +41,8 @@ from gala_mpi.settings.environment import UNLIMITED, format_changes, same_change
 
 DURATION = "duration"
 RECORD = "record"
+# The end of a parameter's name, as in dead_time, pipe.delayTime or transport_delay.
+DEAD_TIME = re.compile(r"(dead_?time|delay(_?time)?)(_s)?\d*$", re.IGNORECASE)
 log = logging.getLogger(__name__)
 
 
@@ -142,7 +145,7 @@ class TaskFileKind(Kind):
         except ValueError:
             if (starts := task.starts_fitting(duration_s)) is None:
                 raise
-            config = self._starting_within(*starts)
+            config = self._first_changed({"series.start": list(starts), "series.evaluation_start": list(starts)})
             if starts != task.series_starts(evaluation=True):
                 log.warning(
                     "episodes of %g s start only within [%g, %g] s, so that they fit the series", duration_s, *starts
@@ -150,13 +153,39 @@ class TaskFileKind(Kind):
         others = [text for text in self.config.env_kwargs if keyword(text)[0] not in (DURATION, RECORD)]
         return replace(config, max_episode_steps=None, env_kwargs=(*others, f"{DURATION}={duration_s!r}"))
 
-    def _starting_within(self, low_s: float, high_s: float) -> EnvironmentConfig:
-        """Return the settings of the first condition alone, with this range of starts in the series."""
+    def dead_times(self) -> list[str]:
+        """Name the real parameters above 0 whose names say that they are dead times."""
+        return list(self._dead_time_ranges())
+
+    def with_dead_times(self, factor: float) -> EnvironmentConfig:
+        """Return the settings of the first condition alone, with other dead times. Raises ConfigError."""
+        changes: dict[str, object] = {}
+        for name, (low, high) in self._dead_time_ranges().items():
+            if name in self._task.file.random:
+                changes[f"random.{name}"] = [factor * low, factor * high]
+            else:
+                changes[f"parameters.{name}"] = factor * low
+        changed = TaskFileKind(self._first_changed(changes))
+        changed.check_condition(changed.conditions()[0])
+        return changed.config
+
+    def _dead_time_ranges(self) -> dict[str, tuple[float, float]]:
+        task = self._task
+        ranges = {}
+        for name, variable in task.variables.items():
+            is_settable = variable.role == "parameter" and variable.type == "real" and not variable.alias_of
+            if is_settable and DEAD_TIME.search(name):
+                value = float(task.parameters.get(name, variable.start))
+                ranges[name] = task.file.random.get(name, (value, value))
+        return {name: bounds for name, bounds in ranges.items() if bounds[1] > 0}
+
+    def _first_changed(self, values: Mapping[str, object]) -> EnvironmentConfig:
+        """Return the settings of the first condition alone, with these values for some keys of the task file."""
         first = self.conditions()[0]
         changes = {change.partition("=")[0]: change for change in first.changes}
-        changes |= {key: f"{key}={[low_s, high_s]}" for key in ("series.start", "series.evaluation_start")}
-        narrowed = replace(first, changes=tuple(changes.values()))
-        return replace(self.config, condition=narrowed.texts, unseen_condition=())
+        changes |= {key: f"{key}={value}" for key, value in values.items()}
+        changed = replace(first, changes=tuple(changes.values()))
+        return replace(self.config, condition=changed.texts, unseen_condition=())
 
     def warnings(self) -> list[str]:
         """Name inputs that nothing sets, and a recording that is not made."""

@@ -16,11 +16,13 @@ import numpy as np
 import numpy.typing as npt
 
 from gala_mpi.envs.instance import Instance
+from gala_mpi.envs.steps import DECLARED, REWARD_TERM
 from gala_mpi.envs.vector import LARGEST_REWARD
 from gala_mpi.plants.formula import Formula
 from gala_mpi.plants.plant import Plant, PlantFailedError, Value
 from gala_mpi.plants.task import Task
 from gala_mpi.plants.task_file import about_task
+from gala_mpi.signals import distinct
 from gala_mpi.user_code import SimulatorError
 
 Array = npt.NDArray[np.float64]
@@ -44,6 +46,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
     repeats the last observation, and terminates the episode at a cost that no way of going on is known to exceed: the
     worst reward of a step, for each period that is lost and for the learner's horizon beyond them. A seeded reset
     forgets that worst reward, so that an episode of an evaluation does not depend on earlier ones.
+
+    In an evaluation, `info` also has the sum of each term of the reward so far.
 
     Args:
         task: The task in one condition.
@@ -77,6 +81,11 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         self.observation_space = gymnasium.spaces.Box(-np.inf, np.inf, (len(file.observe),), np.float64)
         self._observe = [formula.evaluator(task.positions) for formula in file.observe]
         self._reward = task.reward.evaluator(task.positions)
+        terms = task.reward_terms if instance.evaluation else ()
+        keys = distinct([REWARD_TERM + label for label, _ in terms], ())
+        self._terms = {key: term.evaluator(task.positions) for key, (_, term) in zip(keys, terms, strict=True)}
+        self._term_sums = dict.fromkeys(keys, 0.0)
+        self.metadata = {**self.metadata, DECLARED: tuple(keys)}
         self._fail_when = file.fail_when.evaluator(task.positions) if file.fail_when else None
         self._end_when = file.end_when.evaluator(task.positions) if file.end_when else None
         self._drivers = [task.column_reader(name) for name in task.driven]
@@ -112,6 +121,7 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         actions = self._allowed([float(parameters.pop(name, self.task.variables[name].start)) for name in file.actions])
         self._period = -self._timing.warm_up_periods
         self._history.clear()
+        self._term_sums = dict.fromkeys(self._terms, 0.0)
         try:
             inputs = actions + [driver(self._series_start_s) for driver in self._drivers]
             self._plant.start(parameters, inputs, self.np_random)
@@ -137,7 +147,8 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         actions = self._allowed(np.asarray(action, np.float64).ravel().tolist())
         try:
             ended = self._advance(actions)
-            self._observation, reward, terminated = self._evaluate(self._values(actions), rewarded=True)
+            values = self._values(actions)
+            self._observation, reward, terminated = self._evaluate(values, rewarded=True)
             self._worst_reward = min(self._worst_reward, reward)
             # Otherwise a policy could escape its costs by driving the model to its end.
             if ended and not terminated and self._period < self._timing.periods:
@@ -145,8 +156,10 @@ class PlantEnv(gymnasium.Env[Array, Array]):
         except PlantFailedError as error:
             return np.array(self._observation), self._failure_reward(error), True, False, {FAILED: 1.0}
         truncated = not terminated and self._period >= self._timing.periods
+        for key, term in self._terms.items():
+            self._term_sums[key] += term(values)
         info = {FAILED: 0.0} if terminated or truncated else {}
-        return np.array(self._observation), reward, terminated, truncated, info
+        return np.array(self._observation), reward, terminated, truncated, info | self._term_sums
 
     def close(self) -> None:
         """Close the plant."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar, TypeVar
@@ -17,6 +17,7 @@ import msgspec
 
 from gala_mpi.formats import Finite, JsonFile
 from gala_mpi.runs.checkpoint import newest_checkpoints
+from gala_mpi.runs.performance import TERM, Measure, tabulate
 from gala_mpi.units import rounded
 
 COMPARISONS_FILE = "baselines.json"
@@ -136,6 +137,7 @@ VERDICTS = {
     EQUAL: "equal to",
 }
 DEFEATS = (WORSE, FAILS_MORE)
+MEASURES_SIDE_BY_SIDE = 5
 
 
 def listed(names: Sequence[str]) -> str:
@@ -158,6 +160,8 @@ class Row:
         steps: The duration of an operating condition's episodes, or 0 if that is not known.
         note: What the label leaves unsaid.
         failed_episodes: The first controller's episodes in which the plant failed.
+        measures: Those of each controller; empty where `returns` is, and in format 1.
+        limit_cycles: For each controller, the oscillation that the disturbance sets off, in words; or the empty text.
     """
 
     family: str
@@ -169,6 +173,8 @@ class Row:
     steps: int = 0
     note: str = ""
     failed_episodes: int = 0
+    measures: tuple[tuple[Measure, ...], ...] = ()
+    limit_cycles: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -206,10 +212,37 @@ class StressTest:
             return f"skipped: {condition.skipped}"
         if condition.failure:
             return "unknown: an episode failed"
+        cycle = "in a limit cycle" if any(condition.limit_cycles[:1]) else ""
         for outcome, words in VERDICTS.items():
             if names := self.baselines_with(condition, outcome):
-                return f"{words} {listed(names)}"
-        return "ahead" if condition.outcomes else ""
+                return f"{words} {listed(names)}" + f", {cycle}" * bool(cycle)
+        return ", but ".join(filter(None, ("ahead" if condition.outcomes else "", cycle)))
+
+    def limit_cycles(self, controllers: slice = slice(None)) -> list[str]:
+        """Return a line for each limit cycle of these controllers, under the mildest disturbance of each family."""
+        lines: dict[tuple[str, str], str] = {}
+        for row in self.conditions:
+            for name, text in list(zip(self.players, row.limit_cycles, strict=False))[controllers]:
+                if text:
+                    lines.setdefault((name, row.family), f"With {row.label}, {name} is in a limit cycle: {text}.")
+        return list(lines.values())
+
+    def measure_tables(self) -> Iterator[tuple[str, list[list[str]]]]:
+        """Yield the caption and the rows of each table of measures. A cell has the values of all controllers."""
+        measured = [row for row in self.conditions if row.measures]
+        count = len(self.players)
+        columns = tabulate([own for row in measured for own in row.measures])
+        whose = " / ".join(self.players)
+        for caption, has_terms in ((f"Measures of {whose}", False), (f"Terms of the reward of {whose}", True)):
+            chosen = [column for column in columns if (column[0] == TERM) == has_terms]
+            for first in range(0, len(chosen), MEASURES_SIDE_BY_SIDE):
+                part = chosen[first : first + MEASURES_SIDE_BY_SIDE]
+                rows = [] if has_terms else [["", *(kind for kind, *_ in part)]]
+                rows.append([self.subject, *(signal for _, signal, *_ in part)])
+                for number, row in enumerate(measured):
+                    cells = (" / ".join(values[number * count : (number + 1) * count]) for _, _, *values in part)
+                    rows.append([self.title(row), *cells])
+                yield caption, rows
 
     def notes(self) -> list[str]:
         """List the rows' notes, each once."""
@@ -267,6 +300,8 @@ def read_test(kind: type[T], run: Path, run_id: str) -> T | None:
 def _fits(row: Row, controllers: int) -> bool:
     """Return whether a row has a return for each controller unless it has a reason not to, and valid outcomes."""
     counts = (0, controllers) if row.failure else (0 if row.skipped else controllers,)
+    if len(row.measures) not in (0, controllers):
+        return False
     return len(row.returns) in counts and len(row.outcomes) < controllers and set(row.outcomes) <= {BETTER, *VERDICTS}
 
 

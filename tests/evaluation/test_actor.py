@@ -9,7 +9,7 @@ from gymnasium.spaces import Box, MultiDiscrete
 
 from gala_mpi.envs.spaces import Actions, Masked, Observations
 from gala_mpi.evaluation.actor import Actor
-from gala_mpi.evaluation.episodes import with_all_simulators
+from gala_mpi.evaluation.episodes import with_more_simulators
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 from gala_mpi.learning.sac import make_sac_actor
@@ -48,6 +48,6 @@ def test_it_acts_as_torch_does_without_calling_it(make, activation, observed, ac
 
 def test_a_lone_rank_evaluates_with_the_simulators_that_training_dealt_out():
     dealt = EnvironmentConfig("Pendulum-v1", simulators=1, total_simulators=16)
-    assert [with_all_simulators(dealt, episodes).simulators for episodes in (3, 30)] == [3, 8]
-    for changes in ({"total_simulators": None}, {"workers": 1}, {"env": "plant.toml"}):
-        assert with_all_simulators(replace(dealt, **changes), 30).simulators == 1
+    assert [with_more_simulators(dealt, episodes).simulators for episodes in (3, 30)] == [3, 8]
+    for changes in ({"total_simulators": None}, {"workers": 1}, {"base_controller": "pid:PID"}):
+        assert with_more_simulators(replace(dealt, **changes), 30).simulators == 1

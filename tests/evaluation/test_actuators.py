@@ -58,6 +58,8 @@ def test_discrete_actions_have_none():
 def test_only_agents_that_act_count_and_one_that_returns_has_not_moved():
     nan = np.nan
     applied = np.array([[0, 1, nan], [0.5, nan, nan], [0.25, 0, nan]])
-    trajectory = Trajectory([], ["valve"], np.arange(0), 0, Signals(), np.stack([applied, 0 * applied], 2))
+    trajectory = Trajectory(
+        [], ["valve"], np.arange(0), 0, Signals(), np.stack([applied, 0 * applied], 2), np.zeros((3, 0))
+    )
     (found,) = summarise_actuators([measure_actuation(trajectory, Actions.of(Box(-1, 1, (1,))))])
     assert (found.travel, found.largest_change, found.at_bound) == pytest.approx((0.75 / 2, 0.5, 1 / 5))

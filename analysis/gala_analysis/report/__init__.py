@@ -4,7 +4,8 @@
     gala-mpi-analysis report runs/gossip runs/allreduce --out comparison.html
     gala-mpi-analysis report runs/* --by exchange
 
-It says whether a run learned and reached the reward threshold, whether it beats the baselines of `gala-mpi eval`,
+It opens with the plant's signals and measures under the policy and its baselines, from the run's last evaluation.
+Then it says whether a run learned and reached the reward threshold, whether it beats the baselines of `gala-mpi eval`,
 whether throughput dropped and why, whether there are stragglers, whether the ranks are in consensus, what went wrong,
 and how the run ended. Zoomable figures, the settings that differ between runs, and the hardware follow. With --by, each
 group has one colour and one learning curve.

@@ -38,6 +38,7 @@ from gala_mpi.runs.evaluations import (
 from gala_mpi.runs.json_files import PREDICTION_FILE, StoredPrediction, read_prediction
 from gala_mpi.runs.lease import End, LeaseError, Pulse
 from gala_mpi.runs.outcome import Outcome
+from gala_mpi.runs.performance import PERFORMANCE_FILE, Performance, read_performance
 from gala_mpi.runs.reader import RunError, left_open, read_metrics_file
 from gala_mpi.runs.stored_settings import OF_ATARI
 
@@ -107,6 +108,9 @@ class Findings:
     """Why the comparisons cannot be read, if so."""
     checkpoints: str = ""
     """The run's `checkpoints_mark` now."""
+    performance: Performance | None = None
+    """The plant's signals and measures, as the latest evaluation has stored them."""
+    performance_error: str = ""
     stress_test: StressTest | None = None
     """The returns under disturbances, as `gala-mpi eval --stress` has stored them."""
     stress_error: str = ""
@@ -199,6 +203,7 @@ def find(run: Run, name: str, group: str = "") -> Findings:
     speed = throughput.intervals(run, INTERVALS, name)
     distances = consensus.distances(run)
     comparisons, comparisons_error = _read_stored(run, COMPARISONS_FILE, read_comparisons)
+    performance, performance_error = _read_stored(run, PERFORMANCE_FILE, read_performance)
     stress_test, stress_error = _read_stored(run, StressTest.file, partial(read_test, StressTest))
     condition_test, condition_error = _read_stored(run, ConditionTest.file, partial(read_test, ConditionTest))
     prediction, prediction_error = _read_stored(run, PREDICTION_FILE, read_prediction)
@@ -224,7 +229,9 @@ def find(run: Run, name: str, group: str = "") -> Findings:
         metrics=by_metric(learning_curves.metric_curves(run, WINDOW)),
         comparisons=comparisons or (),
         comparisons_error=comparisons_error,
-        checkpoints=checkpoints_mark(run.folder) if comparisons or stress_test or condition_test else "",
+        checkpoints=checkpoints_mark(run.folder) if comparisons or performance or stress_test or condition_test else "",
+        performance=performance,
+        performance_error=performance_error,
         stress_test=stress_test,
         stress_error=stress_error,
         condition_test=condition_test,

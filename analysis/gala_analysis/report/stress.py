@@ -23,7 +23,7 @@ def current(findings: Findings) -> list[StressTest]:
 
 
 def withstands(findings: Findings) -> Verdict:
-    """Judge whether the policy stays ahead of its baselines under all disturbances."""
+    """Judge whether the policy stays ahead of its baselines, and out of limit cycles, under all disturbances."""
     test = findings.stress_test
     if test is None:
         return Verdict("unknown", "There is no stress test", f"{findings.stress_error} {AGAIN}".strip())
@@ -31,6 +31,8 @@ def withstands(findings: Findings) -> Verdict:
         return Verdict("unknown", "There is no current stress test", f"The last one does not count: {why}. {AGAIN}")
     if failures := test.failures():
         return Verdict("bad", "Episodes fail under a disturbance", "; ".join([*failures, *test.first_defeats()]))
+    if cycles := test.limit_cycles(slice(1)):
+        return Verdict("bad", "Under stress it oscillates", " ".join([*cycles, *test.first_defeats()]))
     if not test.conditions[0].outcomes:
         return Verdict("unknown", "The stress test has no baseline", AGAIN)
     if defeats := test.first_defeats():

@@ -353,6 +353,14 @@ class Kind:
             raise ValueError("the simulator cannot be made again")
         return replace(self.config, max_episode_steps=steps)
 
+    def dead_times(self) -> list[str]:
+        """Name the plant's parameters that are dead times, and that `with_dead_times` changes."""
+        return []
+
+    def with_dead_times(self, factor: float) -> EnvironmentConfig:
+        """Return settings under which all `dead_times` are multiplied by `factor`. Raises ConfigError."""
+        return self.config
+
     def verify(self, instance: Instance) -> list[str]:
         """Compare a simulator with the user's own plant, if it is an altered copy, and return lines for `check`.
 
