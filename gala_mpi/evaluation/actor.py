@@ -19,6 +19,8 @@ from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 
 Layer = Callable[[Array], Array]
+# Up to this many rows, broadcasting a constant costs more than the arithmetic, so the constants are repeated.
+MOST_REPEATS = 16
 ZERO = np.zeros((), np.float32)
 
 
@@ -39,7 +41,8 @@ class Actor:
         self.noise_size = policy.distribution.noise
         self._policy = policy
         self._distribution = policy.distribution
-        self._layers = _as_numpy_layers(policy)
+        # By the rows of their constants.
+        self._layers = {1: _as_numpy_layers(policy, 1)}
         ends = np.cumsum(choices).tolist()
         self._logits = [slice(end - options, end) for end, options in zip(ends, choices, strict=True)]
 
@@ -54,7 +57,10 @@ class Actor:
             noise: What `draw` gave (N, noise_size), to sample the actions. Without it they are the likeliest ones.
             masks: The allowed options (N, width), unless the inputs end with them.
         """
-        if self._layers is None:
+        count = len(inputs) if len(inputs) <= MOST_REPEATS else 1
+        if count not in self._layers:
+            self._layers[count] = _as_numpy_layers(self._policy, count)
+        if (layers := self._layers[count]) is None:
             with torch.no_grad():
                 tensors = self._policy.step(torch.from_numpy(inputs), torch.from_numpy(states))
             outputs = tensors[0].numpy()
@@ -64,7 +70,7 @@ class Actor:
             if self._policy.masked:
                 masks = outputs[:, 0, -self._distribution.width :]
                 outputs = outputs[..., : -self._distribution.width]
-            for layer in self._layers:
+            for layer in layers:
                 outputs = layer(outputs)
             outputs = outputs[:, 0]
         if masks is not None:
@@ -97,22 +103,23 @@ class Actor:
         return rows
 
 
-def _as_numpy_layers(policy: Policy) -> list[Layer] | None:
+def _as_numpy_layers(policy: Policy, count: int) -> list[Layer] | None:
     """Translate a perceptron on numbers, or return None for any other policy.
 
     The layers take (N, 1, features). Each row then has a product of its own, which the size of the batch cannot change.
-    Their constants have three axes too, which spares a single row the cost of broadcasting.
+    Their constants have `count` rows, which is N or 1.
     """
     has_images = any(part.sides for part in policy.inputs.parts)
     if has_images or len(policy.body) or policy.core is not None or len(policy.heads) != 1 + policy.critic:
         return None
     layers: list[Layer] = [partial(np.asarray, dtype=np.float32)]
     if isinstance(policy.inputs, NormalisedInputs):
-        mean, factor, farthest = policy.inputs.scaling[:, None, None]
+        mean, factor, farthest = policy.inputs.scaling[:, None, None].repeat(count, 1)
         layers = [partial(_normalise, mean, *np.array([factor, -farthest, farthest], np.float32))]
     for module in policy.chains[0]:
         if type(module) is nn.Linear:
-            layers.append(partial(_linear, module.weight.detach().numpy().T, module.bias.detach().numpy()[None, None]))
+            bias = np.tile(module.bias.detach().numpy(), (count, 1, 1))
+            layers.append(partial(_linear, module.weight.detach().numpy().T, bias))
         elif type(module) is nn.Tanh:
             layers.append(np.tanh)
         elif type(module) is nn.ReLU:

@@ -6,6 +6,7 @@ Signals with a set point or with limits come first, then the actuators, the othe
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
@@ -14,6 +15,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.evaluation.episodes import EvaluatedEpisode
 from gala_mpi.evaluation.trajectories import Trajectory
 from gala_mpi.runs.performance import Chart, Line, Panel
+from gala_mpi.signals import Signal
 
 MOST_CONTROLLERS = 6
 # With more observations, or more actions, each controller gets a map of them, and not a line for each.
@@ -24,6 +26,7 @@ MOST_NAMED_PANELS = 16
 LINE_POINTS = 1000
 MAP_POINTS = 250
 MAP_LINES = 100
+SHIFTED = re.compile(r"(.+)\([+-][\d.e+]+\)")
 
 
 def make_chart(episodes: Mapping[str, EvaluatedEpisode]) -> Chart:
@@ -54,12 +57,20 @@ def _panels(trajectories: Sequence[Trajectory]) -> Iterator[Panel]:
         )
     yield from _group("action", first.actions, [one.applied for one in trajectories], bool(first.signals.actions))
     shown = {*tracked, *limits, *(one.set_point for one in goals.tracked)}
+    shown |= _shifted_copies(first.signals.observations)
     others = [place for place, column in enumerate(first.columns.tolist()) if column not in shown]
     names = [first.observations[place] for place in others]
     tables = [one.steps[..., others] for one in trajectories]
     yield from _group("observation", names, tables, bool(first.signals.observations))
     rewards = [np.nansum(one.steps[..., -1], 1) for one in trajectories]
     yield _line_panel("reward" + ", sum of agents" * (first.agents > 1), rewards, is_held=True)
+
+
+def _shifted_copies(signals: Sequence[Signal]) -> set[int]:
+    """Find the forecasts and earlier values, such as price(+7200), of signals that are observed themselves."""
+    names = {one.name for one in signals}
+    matches = (SHIFTED.fullmatch(one.name) for one in signals)
+    return {column for column, match in enumerate(matches) if match and match[1] in names}
 
 
 def _group(kind: str, names: Sequence[str], tables: Sequence[Array], is_named: bool) -> Iterator[Panel]:

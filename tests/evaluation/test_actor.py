@@ -44,6 +44,7 @@ def test_it_acts_as_torch_does_without_calling_it(make, activation, observed, ac
     assert chosen.dtype == expected.dtype and np.ptp(expected) > 0
     np.testing.assert_allclose(chosen, expected, rtol=1e-4, atol=1e-6)
     np.testing.assert_array_equal(actor.choose(inputs[7:8], states[:1])[0], chosen[7:8])
+    np.testing.assert_array_equal(actor.choose(inputs[:8], states[:8])[0], chosen[:8])
 
 
 def test_a_lone_rank_evaluates_with_the_simulators_that_training_dealt_out():

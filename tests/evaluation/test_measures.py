@@ -35,7 +35,7 @@ def scripted(observation):
 
 @pytest.fixture
 def tank(task):
-    keys = {"period": "60", "duration": "1200", "observe": '["level", "sp", "time"]'}
+    keys = {"period": "60", "duration": "1200", "observe": '["level", "sp", "time", "level(-60)"]'}
     return str(task(tail=GOALS, reward='"-abs(level - sp) - 60 * abs(inflow)"', **keys).file.path)
 
 
