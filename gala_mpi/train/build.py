@@ -45,12 +45,14 @@ from gala_mpi.train.checkpointer import Checkpointer, Identity, make_checkpoint_
 from gala_mpi.train.communication import Communication
 from gala_mpi.train.episode_runners import evaluating_ranks, make_runner
 from gala_mpi.train.evaluation import EvaluationOnNewSimulators, EvaluationOnOwnSimulators
+from gala_mpi.train.gpu_placement import describe_devices
 from gala_mpi.train.model import (
     choose_device,
     choose_precision,
     device_for,
     find_update_error,
     make_networks,
+    require_gpu,
     set_up_process,
     start_algorithm,
     with_statistics,
@@ -69,7 +71,6 @@ from gala_mpi.train.stop_rule import StopRule, UpdateMonitor
 from gala_mpi.train.stored_transitions import TransitionLoader, disk_lines
 from gala_mpi.train.trainer import Trainer
 from gala_mpi.train.verdict import ReturnStages
-from gala_mpi.units import spans
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -114,7 +115,7 @@ def build_trainer(
     deadlines = RankDeadlines(watchdog, config)
     if config.run.device == "cuda":
         # A missing GPU is reported before the simulators start, which may take minutes.
-        on_all_ranks(comm, lambda: choose_device(comm, "cuda"))
+        on_all_ranks(comm, require_gpu)
     windows = ExitStack()
     with ExitStack() as undo:
         try:
@@ -493,12 +494,3 @@ def start_gauges(
         return [*gpus(sorted(on_node)), *processors()]
 
     return Gauges(journal, every_s, find_devices if leaders[comm.rank] == comm.rank else None)
-
-
-def describe_devices(comm: Intracomm, device: torch.device) -> str:
-    """Return a line on the devices of all ranks. Collective."""
-    names = comm.allgather(f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type)
-    kinds = list(dict.fromkeys(names))
-    if len(kinds) > 1:
-        kinds = [f"{kind} on {spans([rank for rank, name in enumerate(names) if name == kind])}" for kind in kinds]
-    return f"device: {'; '.join(kinds)}"

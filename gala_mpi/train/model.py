@@ -10,7 +10,7 @@ import logging
 import platform
 import re
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -37,6 +37,7 @@ from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
+from gala_mpi.train.gpu_placement import RANK_GIB, place_ranks, visible_gpus
 from gala_mpi.train.placement import requested_threads
 from gala_mpi.train.preflight import gpu_kernel_error
 from gala_mpi.train.process_state import kept_generators, take_process_back
@@ -196,9 +197,8 @@ def find_update_error(config: TrainConfig, like: Simulators, device: torch.devic
             return None
         try:
             fault = _difference(trial_update(config, like, device, seed), expected)
-            # Its graphs hold memory, and must not be freed within a later capture.
+            # Its graphs must not be freed within the next trial's capture.
             gc.collect()
-            torch.cuda.empty_cache()
         except Exception as error:
             return f"fails ({kind_and_text(error)})"
         if fault is None:
@@ -272,38 +272,58 @@ def device_for(config: TrainConfig, networks: Networks) -> str:
     return "auto" if large or any(isinstance(module, HEAVY_LAYERS) for module in whole.modules()) else "cpu"
 
 
+def require_gpu() -> None:
+    """Raise ConfigError unless torch finds a GPU. This makes no CUDA context."""
+    if not torch.cuda.is_available():
+        remedy = "request one from the scheduler, with a CUDA build of torch; or use --device cpu"
+        raise ConfigError.because("device", f"torch finds no GPU on {platform.node()}; {remedy}")
+
+
 def choose_device(
     comm: Intracomm, asked: str, trial: Callable[[torch.device], str | None] | None = None
 ) -> torch.device:
-    """Choose this rank's device, spreading a node's ranks over its GPUs. Collective.
+    """Choose this rank's device, spreading a node's ranks over the GPUs that have memory for them. Collective.
 
     A GPU must run a kernel, and its `trial` must find no error. Otherwise "auto" warns and takes the CPU, and "cuda"
-    raises ConfigError.
+    raises ConfigError. A rank's memory is only an estimate, so "cuda" tries a GPU even if that seems to be full.
     """
-    node = platform.node()
-    local_rank = comm.allgather(node)[: comm.rank].count(node)
-    gpus = torch.cuda.device_count() if asked != "cpu" and torch.cuda.is_available() else 0
-    gpu = torch.device("cuda", local_rank % max(gpus, 1))
-    fault = gpu_kernel_error(gpu.index) if gpus else None
-    if gpus and not fault and trial is not None:
-        # Streams and graphs are those of the current device.
-        torch.cuda.set_device(gpu)
-        # Of the ways to a gradient those that add in a fixed order: the same to the bit each time.
-        torch.backends.cudnn.deterministic = True
-        if cause := trial(gpu):
-            fault = (
-                f"a trial update on {gpu} {cause}",
-                "check its free memory and driver, or try another build of torch",
-            )
-    reason = f"on {node}, {fault[0]}; fix: {fault[1]}" if fault else ""
+    visible = comm.allgather([] if asked == "cpu" else visible_gpus())
+    index = place_ranks(visible, overfill=asked == "cuda")[comm.rank]
+    fault = None
+    if index is not None:
+        fault = _find_gpu_fault(torch.device("cuda", index), trial)
+    elif visible[comm.rank]:
+        cause = f"no GPU has {RANK_GIB} GiB left for another rank"
+        fault = cause, "use more GPUs or fewer ranks, or --device cuda if a rank needs less"
+    reason = f"on {platform.node()}, {fault[0]}; fix: {fault[1]}" if fault else ""
     reasons = [one for one in comm.allgather(reason) if one]
     if asked == "auto" and reasons and comm.rank == 0:
         log.warning("%d rank(s) fall back to the CPU: %s", len(reasons), reasons[0])
-    if gpus and not fault:
+    if index is not None and not fault:
         # What is left for a CPU are copies, and threads that wait for work take it from the simulators'.
         torch.set_num_threads(1)
-        return gpu
+        return torch.device("cuda", index)
     if asked == "cuda":
-        reason = reason or f"torch finds no GPU on {node}; request one from the scheduler, with a CUDA build of torch"
+        require_gpu()
         raise ConfigError.because("device", f"{reason}; or use --device cpu")
     return torch.device("cpu")
+
+
+def _find_gpu_fault(gpu: torch.device, trial: Callable[[torch.device], str | None] | None) -> tuple[str, str] | None:
+    """Run a kernel and the trial on a GPU, which becomes the current one. Return a cause and its remedy, or None."""
+    fault = gpu_kernel_error(gpu.index)
+    if fault or trial is None:
+        return fault
+    # Streams and graphs are those of the current device.
+    torch.cuda.set_device(gpu)
+    # Of the ways to a gradient those that add in a fixed order: the same to the bit each time.
+    torch.backends.cudnn.deterministic = True
+    cause = trial(gpu)
+    # The trial's graphs hold memory that other ranks may need, and must not be freed within a later capture.
+    gc.collect()
+    # A broken GPU fails here too, and `cause` says why.
+    with suppress(RuntimeError):
+        torch.cuda.empty_cache()
+    if cause is None:
+        return None
+    return f"a trial update on {gpu} {cause}", "check its free memory and driver, or try another build of torch"

@@ -91,7 +91,7 @@ def check_gpu_sharing(gpus: Sequence[str]) -> list[Finding]:
 
 
 def assigned_gpu(local_rank: int) -> Device | None:
-    """Return the GPU that training gives to the rank of that number on its node, if there is one of NVIDIA's."""
+    """Make current the NVIDIA GPU that training gives to a node's rank if all have room, and return it or None."""
     if not gpus_present(Path("/dev")) or not (usable := torch_devices()):
         return None
     import torch
@@ -100,7 +100,10 @@ def assigned_gpu(local_rank: int) -> Device | None:
 
     if fault := gpu_kernel_error(local_rank % usable):
         raise RuntimeError("; ".join(fault))
-    return gpu_at(torch.device("cuda", local_rank % usable))
+    gpu = torch.device("cuda", local_rank % usable)
+    # Leaving a stream restores the current GPU's, which would make a context on GPU 0.
+    torch.cuda.set_device(gpu)
+    return gpu_at(gpu)
 
 
 def gpu_or_lack(local_rank: int) -> tuple[Device | None, str]:
