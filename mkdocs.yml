@@ -34,6 +34,7 @@ nav:
       - Learning from hundreds of steps: model-based.md
       - SAC for slow simulators: sac.md
       - PPO and A2C: algorithms.md
+      - The GALA paper's method: paper.md
       - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md

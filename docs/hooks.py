@@ -69,7 +69,7 @@ def configuration() -> Iterator[str]:
                 rows.append((f"`{synopsis(setting)}`", shown, explanation(setting)))
             yield from table(("setting", "default", "meaning"), iter(rows))
     yield "\n## Presets\n"
-    yield "The table has all settings in which a preset differs from `gala-atari`, which has the fields' defaults."
+    yield "The table has all settings in which a preset differs from `classic-a2c`, which has the fields' defaults."
     plain = TrainConfig().as_dict()
     rows = []
     for preset in preset_names():

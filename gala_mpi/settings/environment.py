@@ -229,12 +229,12 @@ class EnvironmentConfig:
     def tuned_presets(self) -> tuple[str, ...]:
         """The built-in presets that were tuned for this environment. An algorithm takes the first that is its own."""
         if self.env.startswith("ALE/"):
-            return "atari", "gala-atari", "atari-ppo"
+            return "atari", "classic-a2c", "atari-ppo"
         if self.env.startswith("MinAtar/"):
             # A wrapper may give observations of several parts, which the centred gradients of `atari` do not serve.
-            return ("gala-atari", "minatar-long") if self.wrapper else ("atari", "gala-atari", "minatar-long")
+            return ("classic-a2c", "minatar-long") if self.wrapper else ("atari", "classic-a2c", "minatar-long")
         # The older ids of Atari games get the presets that suit frames with any preprocessing.
-        return ("gala-atari", "atari-ppo") if self.env.startswith("ale_py:") or "NoFrameskip-" in self.env else ()
+        return ("classic-a2c", "atari-ppo") if self.env.startswith("ale_py:") or "NoFrameskip-" in self.env else ()
 
     @property
     def code(self) -> list[tuple[str, str]]:

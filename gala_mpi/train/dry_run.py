@@ -20,7 +20,7 @@ from gala_mpi.envs.simulators import Simulators
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.effective_neighbours import effective_neighbours
-from gala_mpi.gossip.topology import find_relay_group, make_topology
+from gala_mpi.gossip.topology import AUTO, called, chosen, find_relay_group, make_topology
 from gala_mpi.runs.datasets.description import Spaces
 from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.settings import TrainConfig
@@ -160,7 +160,14 @@ def _table(resolution: Resolution, ranks: int) -> list[str]:
 def _opening_lines(config: TrainConfig, ranks: int, agents: int) -> list[str]:
     """Return the first lines of the run, if all ranks are on one node."""
     group_size = len(find_relay_group(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
-    counted = ranks_that_count(
-        config, ranks, lambda: effective_neighbours(make_topology(config.exchange.topology, ranks)), group_size
-    )
-    return describe(config, ranks, counted, agents, group_size)
+    topology = make_topology(config.exchange.topology, ranks)
+    counted = ranks_that_count(config, ranks, lambda: effective_neighbours(topology), group_size)
+    lines = describe(config, ranks, counted, agents, group_size)
+    if config.exchange.exchange != "gossip" or ranks == 1:
+        return lines
+    exchange = f"exchange: gossip over topology {called(config.exchange.topology, topology)}"
+    # Any placement of several ranks a node on several nodes gives the same choice.
+    elsewhere = chosen(ranks, ["first"] + ["second"] * (ranks - 1))
+    if config.exchange.topology == AUTO and elsewhere != topology.name:
+        exchange += f"; {elsewhere} if several nodes have several ranks each"
+    return [exchange, *lines]

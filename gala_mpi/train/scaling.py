@@ -126,7 +126,10 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
     batch = format_count(_job_steps(config, sharing, agents), "step")
 
-    features = [spec.name, f"learning rate {learning_rate(config, counted):.3g}"]
+    rate = learning_rate(config, counted)
+    features = [spec.name, f"learning rate {rate:.3g}"]
+    if rate < (unlimited := learning_rate(replace(config, learner=replace(learner, learning_rate_max=None)), counted)):
+        features[-1] += f" (--learning-rate-max holds it below {unlimited:.3g})"
     features += spec.describe(config, ranks, _job_steps(config, 1, agents))
     if config.interleaves(ranks):
         features.append("interleaved with gossip")

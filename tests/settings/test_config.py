@@ -38,12 +38,12 @@ def test_presets_load_and_name_themselves(preset: str) -> None:
         ("--env CartPole-v1 --env ALE/Pong-v5", "atari"),
         ("--env MinAtar/Breakout-v1", "atari"),
         ("--env MinAtar/Breakout-v1 --algorithm ppo", "minatar-long"),
-        ("--env MinAtar/Breakout-v1 --wrapper gymnasium.wrappers:TimeAwareObservation", "gala-atari"),
+        ("--env MinAtar/Breakout-v1 --wrapper gymnasium.wrappers:TimeAwareObservation", "classic-a2c"),
         ("--env CartPole-v1", "ppo"),
         ("--algorithm ppo", "atari-ppo"),
-        ("--core=gru", "gala-atari"),
-        ("--network impala", "gala-atari"),
-        ("--network mine:small", "gala-atari"),
+        ("--core=gru", "classic-a2c"),
+        ("--network impala", "classic-a2c"),
+        ("--network mine:small", "classic-a2c"),
         ("--preset gala-atari", "gala-atari"),
         ("--preset atari --env CartPole-v1", "atari"),
     ],
@@ -56,6 +56,7 @@ def test_the_default_preset_goes_by_the_task_and_the_learner(args: str, preset: 
 
 def test_the_reference_preset_holds_the_settings_of_the_reference() -> None:
     config = load_preset("gala-atari")
+    assert config.exchange.topology == "ring"
     assert (config.environment.simulators, config.learner.rollout_steps) == (16, 5)
     assert (config.learner.gamma, config.learner.entropy_weight, config.learner.value_weight) == (0.99, 0.01, 0.5)
     assert (config.learner.rmsprop_alpha, config.learner.rmsprop_epsilon) == (0.99, 1e-5)

@@ -259,6 +259,18 @@ def test_a_rate_is_not_called_ignored_where_a_relay_or_the_critic_goes_by_it(mor
     assert any(message.startswith("--learning-rate:") for message in caplog.messages) == told
 
 
+@pytest.mark.parametrize(
+    ("args", "said"),
+    [
+        ("--preset gala-atari", "exchange: gossip over topology ring\n"),
+        ("--preset classic-a2c", "topology one-peer-exponential (auto); hierarchical if"),
+        ("--preset atari", "learning rate 0.004 (--learning-rate-max holds it below 0.00792)"),
+    ],
+)
+def test_a_dry_run_names_the_topology_and_a_limit_that_holds_the_rate(args, said):
+    assert said in dry_run.report(f"{args} --env CartPole-v1 --dry-run --ranks 32".split())
+
+
 @pytest.mark.parametrize("flag", ["--clip-rewards", "--episodic-life"])
 def test_a_switch_of_atari_is_not_ignored_in_silence(flag, caplog):
     dry_run.report(["--env", "Pendulum-v1", flag, "--dry-run"])
