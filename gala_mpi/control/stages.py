@@ -38,8 +38,8 @@ LARGEST_ACTION = 1e38
 STATE_ROUNDING = 2.0**-46
 # Rounding may cost at most this share of a limit.
 MOST_LOSS = 0.01
-# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
-NEAR_BOUND = 0.01
+# The trim counts an actuator as saturated within this share of its range from a bound, which a tanh never reaches.
+SATURATED = 0.001
 
 
 class Decision(NamedTuple):
@@ -242,17 +242,18 @@ class RateLimit(Stage):
 class Trim(Stage):
     """[track]: an integrator for each of t tracked signals, which shifts what the network sees until no offset is left.
 
-    It integrates only the lasting part of an error: the lesser of the error and its running mean, if their signs agree.
-    So a step of the set point hardly winds it up. A trim may always shrink. It does not grow while fewer than t
-    actuators are free, which one is not that stays at a bound. Nor does it while a limit is violated, unless that is
-    the signal's own, and the error leads back inside.
+    It integrates only the lasting part of an error: none while the error's running mean is below half of it, and all
+    once the mean has caught up. So a step of the set point hardly winds it up.
+
+    A trim may always shrink. It grows only while t actuators are free, and one that stays at a bound is not. Nor does
+    it grow while a limit is violated, unless that is the signal's own, and the error leads back inside.
 
     The state (n, 2 t + k) is the trims, the errors' running means, and the bound at which each action was: -1, 0 or 1.
 
     Attributes:
         shifts: How far a unit of each trim moves each of the D observations, (t, D). All arrays are float64.
         error_weights: The errors are the sums of the observations with these weights (t, D), plus the `constants` (t,).
-        rates: The share (t,) of an error that enters the trim and the running mean in a step.
+        rates: The share (t,) of a lasting error that enters the trim in a step. The running mean is twice as fast.
         largest: The bound (t,) on each trim's size.
         allowed: The lower and upper limit (2, D) of each observation.
         free: The range (2, k) within which an action is not at a bound.
@@ -280,7 +281,7 @@ class Trim(Stage):
         for limit in goals.limits:
             self.allowed[:, limit.signal] = limit.low, limit.high
         low, high = (bound.ravel().astype(np.float64) for bound in (box.low, box.high))
-        self.free = np.array([low + NEAR_BOUND * (high - low), high - NEAR_BOUND * (high - low)])
+        self.free = np.array([low + SATURATED * (high - low), high - SATURATED * (high - low)])
 
     def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
         """Shift the observations by the trims."""
@@ -295,9 +296,10 @@ class Trim(Stage):
         measured = cast(decision.inputs[:, : self.shifts.shape[1]], np.float64) - self._shift(states)
         errors = (measured[:, None] * constant(self.error_weights, states)).sum(2) + constant(self.constants, states)
         rates = constant(self.rates, states)
-        means = means + rates * (errors - means)
+        means = means + 2 * rates * (errors - means)
+        steady = 2 * means - errors
         zeros = arrays.zeros_like(means)
-        lasting = between(errors, arrays.minimum(means, zeros), arrays.maximum(means, zeros))
+        lasting = between(errors, arrays.minimum(steady, zeros), arrays.maximum(steady, zeros))
 
         sides = _sides(flat(actions, self.free.shape[1], np.float64), self.free)
         free = cast(sides * cast(states[:, 2 * count :], np.float64) <= 0, np.float64).sum(1)

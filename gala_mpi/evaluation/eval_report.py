@@ -12,13 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from gala_mpi.control.stages import NEAR_BOUND
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.spaces import Array
 from gala_mpi.episode_means import coverage
 from gala_mpi.evaluation.episodes import EvaluatedEpisode
 from gala_mpi.evaluation.job import Job
-from gala_mpi.evaluation.measures import MOST_ACTUATORS
+from gala_mpi.evaluation.measures import MOST_ACTUATORS, NEAR_BOUND
 from gala_mpi.evaluation.results import Estimate, Evaluation
 from gala_mpi.evaluation.trajectories import Trajectory
 from gala_mpi.formats import as_cell

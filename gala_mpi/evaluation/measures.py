@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 from gymnasium.spaces import Box
 
-from gala_mpi.control.stages import NEAR_BOUND
 from gala_mpi.envs.spaces import UNBOUNDED, Actions, Array, has_bounds
 from gala_mpi.envs.steps import REWARD_TERM
 from gala_mpi.evaluation.trajectories import Trajectory
@@ -22,6 +21,8 @@ from gala_mpi.signals import printable
 
 # Further actuators would make tables too long to read.
 MOST_ACTUATORS = 8
+# An action within this share of its range from a bound is at that bound: a squashed policy never quite gets there.
+NEAR_BOUND = 0.01
 # The share of an episode, at its end, in which an error is an offset.
 OFFSET_SHARE = 0.1
 # The share of a step within which a signal has settled, and the fewest periods for which it must stay there.
