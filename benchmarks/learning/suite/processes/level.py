@@ -28,7 +28,7 @@ class Level(Process):
         **{f"dead time {seconds} s": (f"parameters.dead_time={seconds}",) for seconds in (20, 30, 50, 60)},
         "gain 1.5": ("parameters.gain=1.5",),
         "noise": ("parameters.noise=0.2",),
-        "lasting load": ("duration=5000", "random.load0=[50, 50]", "random.load_step=[-30, -30]"),
+        "lasting load": ("duration=5000", "parameters.load0=50", "parameters.load_step=-30"),
     }
 
     def begin(self) -> None:

@@ -21,7 +21,7 @@ class Zone(Process):
     INPUTS: ClassVar = {"u": 0.0, "T_out": 3.0, "solar": 0.0, "gains": 0.0, "price": 0.0}
     PARAMETERS: ClassVar = {"T_start": 21.0, "q_load": 0.0}
     OUTPUTS = ("T_air", "T_water", "P_el", "running", "starts")
-    STRESSES: ClassVar = {"draught": ("random.q_load=[-1.5, -1.5]",)}
+    STRESSES: ClassVar = {"draught": ("parameters.q_load=-1.5",)}
 
     @classmethod
     def write_series(cls, folder: Path) -> None:
