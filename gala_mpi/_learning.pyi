@@ -57,9 +57,8 @@ def policy_gradient(
     reward: tuple[Any, ...],
     actor: tuple[Any, ...],
     objective: tuple[Any, ...],
-    starts: tuple[_Floats, ...],
+    starts: tuple[_Floats, _Floats, _Floats | None],
     gradient: _Floats,
-    mismatch: tuple[_Floats, ...] | None = None,
     /,
 ) -> float: ...
 def approach(targets: _Floats, values: _Floats, share: float, /) -> None: ...

@@ -8,9 +8,7 @@ draws reach up to the milder strength of each family of the stress test, so the 
 from __future__ import annotations
 
 import math
-from collections.abc import Container
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 from gymnasium import spaces
@@ -50,7 +48,7 @@ class Disturbance:
 DISTURBANCES = (
     NOISY := Disturbance("noise", "sensor noise of 10 %", noise=0.1),
     Disturbance("noise", "sensor noise of 30 %", noise=0.3),
-    # Training draws up to this one. Imagined rollouts keep only one earlier command.
+    # Training draws up to this one.
     LATE := Disturbance("delay", "actions 1 period late", delay=1),
     Disturbance("delay", "actions 2 periods late", delay=2),
     WEAKER := Disturbance("weaker", "actuators at 80 %", gain=0.8),
@@ -177,26 +175,6 @@ DRAWN = {
 }
 
 
-class Strengths(NamedTuple):
-    """The `noise`, `delays` and `gains` (n,) of n episodes, each as a `Disturbance` has it."""
-
-    noise: Array
-    delays: Array
-    gains: Array
-
-
-def draw_strengths(generator: np.random.Generator, count: int, possible: Container[Disturbance] = DRAWN) -> Strengths:
-    """Draw for `count` episodes, real or imagined. There is a delay and a gain only if they are `possible`."""
-    noise = generator.uniform(0, NOISY.noise, count)
-    delays = np.zeros(count, np.int64)
-    gains = np.ones(count)
-    if LATE in possible:
-        delays = generator.integers(LATE.delay, size=count, endpoint=True)
-    if WEAKER in possible:
-        gains = np.exp(generator.uniform(math.log(WEAKER.gain), math.log(STRONGER.gain), count))
-    return Strengths(noise, delays, gains)
-
-
 def check_disturbable(simulators: Simulators) -> None:
     """Raise ConfigError if --disturb can do nothing to these simulators."""
     reasons = [unsupported_reason(one, simulators.observations, simulators.actions) for one in DRAWN]
@@ -261,10 +239,12 @@ class GroupDisturbances:
 
     def _draw(self, first_row: int) -> None:
         rows = slice(first_row, first_row + self._agents)
-        strengths = draw_strengths(self._generator, 1, self._possible)
-        self._noise[rows] = strengths.noise
-        self.actuators.delays[rows] = strengths.delays
-        self.actuators.gains[rows] = strengths.gains
+        self._noise[rows] = self._generator.uniform(0, NOISY.noise)
+        if LATE in self._possible:
+            self.actuators.delays[rows] = self._generator.integers(LATE.delay, endpoint=True)
+        if WEAKER in self._possible:
+            log_gain = self._generator.uniform(math.log(WEAKER.gain), math.log(STRONGER.gain))
+            self.actuators.gains[rows] = np.exp(log_gain)
 
     def _noisy(self, observations: Array) -> Array:
         deviations = self._spread.deviations() if self._deviations is None else self._deviations

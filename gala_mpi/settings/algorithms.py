@@ -11,9 +11,9 @@ from gala_mpi.settings.environment import EnvironmentConfig
 from gala_mpi.settings.learner import (
     LOWER_RATE,
     A2CSettings,
+    ModelBasedSettings,
     OnPolicySettings,
     PPOSettings,
-    ReplaySettings,
     SACSettings,
     SharedSettings,
 )
@@ -316,7 +316,7 @@ ALGORITHMS: dict[str, AlgorithmSpec] = {
         implementation="gala_mpi.learning.model_based.learner:ModelBased",
         preset="model-based",
         family="model-based",
-        learner_settings=ReplaySettings,
+        learner_settings=ModelBasedSettings,
         other_settings=("replay_from",),
         inherited_transitions=10_000,
     ),

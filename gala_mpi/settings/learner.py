@@ -196,7 +196,7 @@ class PPOSettings(OnPolicySettings):
 
 @dataclass(frozen=True, kw_only=True)
 class ReplaySettings(SharedSettings):
-    """The settings of algorithms that learn from a replay. The model-based learner has no others."""
+    """The settings of algorithms that learn from a replay."""
 
     replay_ratio: float = 1.0
     """SAC and model-based: gradient steps that each rank takes for a step of the job. With --replay-ratio-max it is the
@@ -248,5 +248,20 @@ class SACSettings(ReplaySettings, CriticSettings):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LearnerConfig(SACSettings, PPOSettings, A2CSettings):
+class ModelBasedSettings(ReplaySettings):
+    """The settings of the model-based learner."""
+
+    margins: float = 0.0
+    """Model-based: the policy learns to control plants near the model too. At 1 their dead time is up to a half shorter
+    or longer, their gain is 80 to 125 %, and their sensors have noise of up to 10 %. 2 doubles all that.
+    0: the policy seeks the model's nominal optimum, which a small change of the plant may make unstable."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not 0 <= self.margins <= 2:
+            raise ConfigError("margins", self.margins, "a number from 0 to 2")
+
+
+@dataclass(frozen=True, kw_only=True)
+class LearnerConfig(ModelBasedSettings, SACSettings, PPOSettings, A2CSettings):
     """How a rollout changes the policy."""

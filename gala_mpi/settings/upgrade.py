@@ -110,7 +110,11 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
         "unseen_condition": [],
     },
 }
-ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {"run": {"hands_over": False}, "environment": {"float32_history": True}}
+ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {
+    "run": {"hands_over": False},
+    "environment": {"float32_history": True},
+    "learner": {"margins": 0.0},
+}
 # Each table, with the last format that may lack its settings.
 ADDITIONS = (
     (1, ADDED_IN_FORMAT_1),

@@ -193,11 +193,10 @@ double imagine_reward(const struct layers *network, const float *features, const
     return loss / ROWS;
 }
 
-/* One imagined step, and all that its gradient needs. A pass that is NULL is left out. `view` has the features as the
- * policy knows them: its window, its command and the change that it sees. Without a mismatch that is `x`. */
+/* One imagined step, and all that its gradient needs. A pass that is NULL is left out. */
 struct step {
     size_t number;
-    float *x, *next, *view, *inputs, *predicted, *terms, *actor_pass, *plant_pass, *reward_pass;
+    float *x, *next, *inputs, *predicted, *terms, *actor_pass, *plant_pass, *reward_pass;
     float *rewards, *endings, *survivals;
 };
 
@@ -206,10 +205,10 @@ struct rollout {
     const struct reward *reward;
     const struct actor *actor;
     const struct objective *objective;
-    const struct mismatch *mismatch;
+    const float *noise;
     struct places at;
     size_t floats_per_step;
-    float *features, *views, *kept, *spare;
+    float *features, *kept, *spare;
     int has_flexible_plant;
 };
 
@@ -218,7 +217,6 @@ static struct step step_of(const struct rollout *rollout, size_t t, float **end)
     float *memory = rollout->kept + t * rollout->floats_per_step;
     struct step step = {.number = t, .x = rollout->features + t * rollout->at.end};
     step.next = step.x + rollout->at.end;
-    step.view = rollout->views + t * rollout->at.end;
     step.inputs = carve(&memory, rollout->at.action);
     step.predicted = carve(&memory, rollout->plant->sensors * ROWS);
     step.terms = carve(&memory, rollout->reward->terms * ROWS);
@@ -235,65 +233,16 @@ static struct step step_of(const struct rollout *rollout, size_t t, float **end)
     return step;
 }
 
-/* `Mismatch.arriving`: the plant's action, of this step's command and the one before. */
-static void arrive(const struct rollout *rollout, const struct step *step)
+/* `Dynamics.misread`, in place. `noise` (1 + changes, ROWS, sensors) has the oldest reading first. */
+static void misread(const struct plant *plant, const float *restrict noise, float *restrict window)
 {
-    const struct mismatch *of = rollout->mismatch;
-    const float *commands = step->view + rollout->at.action, *earlier = commands - rollout->at.end;
-    const float *delays = of->delays + step->number * ROWS;
-    float *restrict actions = step->x + rollout->at.action;
-    EACH_ROW(a, rollout->plant->actuators) {
-        float due = delays[r] != 0.0f ? earlier[i] : commands[i];
-        actions[i] = clamp(of->rest[a] + of->gains[r] * (due - of->rest[a]), -1.0f, 1.0f);
-    }
-}
-
-/* Passes the gradient of the plant's action on: adds it to this step's command, or writes it for the one before. */
-static void through_arrival(const struct rollout *rollout, const struct step *step, const float *restrict by_x,
-                            float *restrict by_view, float *restrict by_earlier)
-{
-    const struct mismatch *of = rollout->mismatch;
-    const float *delays = of->delays + step->number * ROWS;
-    size_t action = rollout->at.action;
-    EACH_ROW(a, rollout->plant->actuators) {
-        float by_due = fabsf(step->x[action + i]) >= 1.0f ? 0.0f : of->gains[r] * by_x[action + i];
-        by_earlier[i] = delays[r] != 0.0f ? by_due : 0.0f;
-        by_view[action + i] += by_due - by_earlier[i];
-    }
-}
-
-/* `Mismatch.shown` and `losses.next_views` */
-static void show(const struct rollout *rollout, const struct step *step)
-{
-    const struct plant *plant = rollout->plant;
-    const float *noise = rollout->mismatch->noise + step->number * plant->sensors * ROWS;
-    const float *lowest = rollout->mismatch->bounds, *highest = lowest + plant->sensors;
-    float *restrict change = step->view + rollout->at.change;
-    EACH_ROW(s, plant->sensors) {
-        float sensor = step->next[i];
-        float low = sensor < lowest[s] ? sensor : lowest[s];
-        float high = sensor > highest[s] ? sensor : highest[s];
-        change[i] = (clamp(sensor + noise[r * plant->sensors + s], low, high) - step->view[i]) / plant->ratios[s];
-    }
-    shift(plant, step->view, step->view + rollout->at.end);
-}
-
-/* Writes `by_view`, and adds to the plant's sensors in `by_next`. That has the next window, view and earlier command. */
-static void through_show(const struct rollout *rollout, const struct step *step, float *restrict by_next,
-                         float *restrict by_view)
-{
-    const struct plant *plant = rollout->plant;
-    const float *noise = rollout->mismatch->noise + step->number * plant->sensors * ROWS;
-    const float *lowest = rollout->mismatch->bounds, *highest = lowest + plant->sensors;
-    struct places at = rollout->at;
-    through_shift(plant, by_next + at.action, by_view);
-    EACH_ROW(a, plant->actuators) by_view[at.action + i] += by_next[2 * at.action + i];
-    EACH_ROW(s, plant->sensors) {
-        float sensor = step->next[i], noisy = sensor + noise[r * plant->sensors + s];
-        float by_shown = by_view[at.change + i] / plant->ratios[s];
-        int is_at_bound = (noisy < lowest[s] && sensor > lowest[s]) || (noisy > highest[s] && sensor < highest[s]);
-        by_view[i] -= by_shown;
-        by_next[i] += is_at_bound ? 0.0f : by_shown;
+    size_t sensors = plant->sensors, block = sensors * ROWS;
+    const float *newest = noise + plant->changes * block;
+    EACH_ROW(s, sensors) window[i] += newest[r * sensors + s];
+    for (size_t age = 0; age < plant->changes; age++) {
+        const float *after = newest - age * block, *before = after - block;
+        EACH_ROW(s, sensors)
+            window[(1 + age) * block + i] += (after[r * sensors + s] - before[r * sensors + s]) / plant->ratios[s];
     }
 }
 
@@ -303,17 +252,16 @@ static void act(const struct rollout *rollout, const struct step *step, const fl
     const struct plant *plant = rollout->plant;
     const struct actor *actor = rollout->actor;
     float *restrict inputs = step->inputs, *restrict change = step->x + rollout->at.change, bound = actor->bound;
-    EACH_ROW(u, window_of(plant)) inputs[i] = clamp(actor->factors[u] * step->view[i] + actor->offsets[u], -bound, bound);
+    memcpy(inputs, step->x, rollout->at.action * sizeof *inputs);
+    if (rollout->noise)
+        misread(plant, rollout->noise + step->number * plant->sensors * ROWS, inputs);
+    EACH_ROW(u, window_of(plant)) inputs[i] = clamp(actor->factors[u] * inputs[i] + actor->offsets[u], -bound, bound);
     const float *restrict means = forward(&actor->network, inputs, step->actor_pass);
-    EACH_ROW(a, plant->actuators) step->view[rollout->at.action + i] = vector_tanh(means[i]);
-    if (rollout->mismatch)
-        arrive(rollout, step);
+    EACH_ROW(a, plant->actuators) step->x[rollout->at.action + i] = vector_tanh(means[i]);
     predict(plant, step->x, step->plant_pass);
     memcpy(step->predicted, change, plant->sensors * ROWS * sizeof *change);
     EACH_ROW(s, plant->sensors) change[i] += disturbances[r * plant->sensors + s];
     shift(plant, step->x, step->next);
-    if (rollout->mismatch)
-        show(rollout, step);
 }
 
 INLINE float sign(float x)
@@ -396,9 +344,9 @@ static void stray(const struct rollout *rollout, const struct step *step, const 
     }
 }
 
-/* `losses.action_cost`, likewise, and the way back through the actor to its view. */
+/* `losses.action_cost`, likewise, and the way back through the actor to its window. */
 static void through_actor(const struct rollout *rollout, const struct step *step, const float *weights,
-                          float *restrict costs, float *restrict by_view, float *restrict by_inputs, float *grad)
+                          float *restrict costs, float *restrict by_x, float *restrict by_inputs, float *grad)
 {
     const struct objective *of = rollout->objective;
     const struct actor *actor = rollout->actor;
@@ -407,14 +355,14 @@ static void through_actor(const struct rollout *rollout, const struct step *step
     float *restrict out = outputs_of(&actor->network, step->actor_pass), share = 1.0f / (float)actuators;
     if (rollout->plant->actions)
         EACH_ROW(a, actuators) {
-            float move = step->view[at.action + i] - step->view[at.past + i], pull = share * of->roughness * move;
+            float move = step->x[at.action + i] - step->x[at.past + i], pull = share * of->roughness * move;
             costs[r] += pull * move;
-            by_view[at.action + i] += 2.0f * weights[r] * pull;
-            by_view[at.past + i] -= 2.0f * weights[r] * pull;
+            by_x[at.action + i] += 2.0f * weights[r] * pull;
+            by_x[at.past + i] -= 2.0f * weights[r] * pull;
         }
     EACH_ROW(a, actuators) {
-        float action = step->view[at.action + i], excess = out[i] - clamp(out[i], -SATURATED, SATURATED);
-        float by_action = by_view[at.action + i] + 2.0f * share * weights[r] * of->effort * action;
+        float action = step->x[at.action + i], excess = out[i] - clamp(out[i], -SATURATED, SATURATED);
+        float by_action = by_x[at.action + i] + 2.0f * share * weights[r] * of->effort * action;
         costs[r] += share * (of->effort * action * action + of->saturation * excess * excess);
         out[i] = by_action * (1.0f - action * action) + 2.0f * share * weights[r] * of->saturation * excess;
     }
@@ -423,7 +371,7 @@ static void through_actor(const struct rollout *rollout, const struct step *step
     memset(by_inputs, 0, at.action * sizeof *by_inputs);
     backward(&actor->network, step->inputs, step->actor_pass, grad, by_inputs, rollout->spare);
     EACH_ROW(u, window_of(rollout->plant))
-        by_view[i] += fabsf(step->inputs[i]) >= actor->bound ? 0.0f : actor->factors[u] * by_inputs[i];
+        by_x[i] += fabsf(step->inputs[i]) >= actor->bound ? 0.0f : actor->factors[u] * by_inputs[i];
 }
 
 /* `losses.start_weights`, in place of the rollouts' mean shortfalls. */
@@ -458,29 +406,17 @@ static void play(const struct rollout *rollout, size_t steps, const float *distu
     weigh(rollout->objective->evenness, starts);
 }
 
-/* Writes the first view into `memory`, behind a step that has only the command before it. Returns where that view is. */
-static float *first_view(const struct rollout *rollout, float *memory)
-{
-    gather(rollout->plant->actuators, rollout->mismatch->commands, memory + rollout->at.action);
-    gather(window_of(rollout->plant), rollout->mismatch->views, memory + rollout->at.end);
-    return memory + rollout->at.end;
-}
-
 /* `losses.policy_loss` */
 double imagine_policy(const struct plant *plant, const struct reward *reward, const struct actor *actor,
                       const struct objective *objective, size_t steps, const float *windows, const float *disturbances,
-                      const struct mismatch *mismatch, float *grad, float *scratch)
+                      const float *noise, float *grad, float *scratch)
 {
-    struct rollout rollout = {plant, reward, actor, objective, mismatch, places_of(plant),
+    struct rollout rollout = {plant, reward, actor, objective, noise, places_of(plant),
                               .has_flexible_plant = is_flexible(plant)};
     float *memory = aligned(scratch), *end, starts[ROWS], values[ROWS] = {0}, losses[ROWS] = {0};
-    /* What a step hands on: the window, and under a mismatch the view and the command too. */
-    size_t window = rollout.at.action, state = mismatch ? window + rollout.at.change : window;
-    float *by_x = carve(&memory, rollout.at.end), *by_next = carve(&memory, state);
-    float *by_view = mismatch ? carve(&memory, rollout.at.end) : by_x;
-    float *by_state = mismatch ? carve(&memory, state) : by_x;
+    size_t window = rollout.at.action;
+    float *by_x = carve(&memory, rollout.at.end), *by_next = carve(&memory, window);
     rollout.features = carve(&memory, (steps + 1) * rollout.at.end);
-    rollout.views = mismatch ? first_view(&rollout, carve(&memory, (steps + 2) * rollout.at.end)) : rollout.features;
     rollout.kept = memory;
     step_of(&rollout, 0, &end);
     rollout.floats_per_step = (size_t)(end - memory);
@@ -489,26 +425,18 @@ double imagine_policy(const struct plant *plant, const struct reward *reward, co
     gather(window_of(plant), windows, rollout.features);
     play(&rollout, steps, disturbances, starts);
     memset(grad, 0, parameters_of(&actor->network.shape) * sizeof *grad);
-    memset(by_next, 0, state * sizeof *by_next);
+    memset(by_next, 0, window * sizeof *by_next);
     for (size_t t = steps; t-- > 0;) {
         struct step step = step_of(&rollout, t, NULL);
         float weights[ROWS], costs[ROWS] = {0};
         for (size_t r = 0; r < ROWS; r++)
             weights[r] = starts[r] * step.survivals[r];
         stray(&rollout, &step, weights, costs, by_next);
-        if (mismatch)
-            through_show(&rollout, &step, by_next, by_view);
         through_shift(plant, by_next, by_x);
         through_reward(&rollout, &step, weights, values, by_x);
         through_prediction(plant, step.x, step.predicted, step.plant_pass, by_x, NULL, rollout.spare);
-        if (mismatch)
-            through_arrival(&rollout, &step, by_x, by_view, by_state + 2 * window);
-        through_actor(&rollout, &step, weights, costs, by_view, by_next, grad);
-        if (mismatch) {
-            memcpy(by_state, by_x, window * sizeof *by_x);
-            memcpy(by_state + window, by_view, window * sizeof *by_view);
-        }
-        memcpy(by_next, by_state, state * sizeof *by_next);
+        through_actor(&rollout, &step, weights, costs, by_x, by_next, grad);
+        memcpy(by_next, by_x, window * sizeof *by_next);
         for (size_t r = 0; r < ROWS; r++) {
             float earned = step.rewards[r] + step.endings[r] * extra(reward, step.rewards[r]);
             losses[r] += weights[r] * (costs[r] - earned);

@@ -73,11 +73,6 @@ struct objective {
     float gamma, effort, roughness, straying, peril, saturation, evenness;
 };
 
-/* `mismatch.Mismatch` */
-struct mismatch {
-    const float *views, *commands, *delays, *gains, *noise, *rest, *bounds;
-};
-
 /* Floats of scratch memory for so many steps through `count` networks, with so many `inputs` and terms in all. */
 size_t imagine_scratch(const struct layers *networks, size_t count, size_t inputs, size_t steps);
 
@@ -88,9 +83,9 @@ double imagine_plant(const struct plant *plant, size_t steps, const float *windo
 double imagine_reward(const struct layers *network, const float *features, const float *targets, float *grad,
                       float *scratch);
 
-/* `mismatch` may be NULL. */
+/* `noise` may be NULL. */
 double imagine_policy(const struct plant *plant, const struct reward *reward, const struct actor *actor,
                       const struct objective *objective, size_t steps, const float *windows, const float *disturbances,
-                      const struct mismatch *mismatch, float *grad, float *scratch);
+                      const float *noise, float *grad, float *scratch);
 
 #endif

@@ -95,14 +95,6 @@ cdef extern from "kernels.h":
         const float *lowest
         const float *highest
         float gamma, effort, roughness, straying, peril, saturation, evenness
-    struct mismatch:
-        const float *views
-        const float *commands
-        const float *delays
-        const float *gains
-        const float *noise
-        const float *rest
-        const float *bounds
 
     # centre.h, delta.h and sparse.h
     struct centred:
@@ -150,7 +142,7 @@ cdef extern from "kernels.h":
         double (*imagine_plant)(plant *, size_t, float *, float *, float *, void *, float *, void *) nogil
         double (*imagine_reward)(layers *, float *, float *, float *, void *) nogil
         double (*imagine_policy)(
-            plant *, reward *, actor *, objective *, size_t, float *, void *, mismatch *, float *, void *
+            plant *, reward *, actor *, objective *, size_t, float *, void *, float *, float *, void *
         ) nogil
 
         bint (*to_grey)(size_t, void *, void *, void *, void *) nogil

@@ -171,19 +171,6 @@ cdef c.objective take_objective(Arguments args, fields, size_t sensors) except *
     return goal
 
 
-cdef c.mismatch take_mismatch(Arguments args, fields, c.plant *plant, size_t steps) except *:
-    views, commands, delays, gains, noise, rest, bounds = fields
-    cdef c.mismatch mismatch
-    mismatch.views = args.floats(views, "views", c.IMAGINED_ROWS * c.window_of(plant))
-    mismatch.commands = args.floats(commands, "commands", c.IMAGINED_ROWS * plant.actuators)
-    mismatch.delays = args.floats(delays, "delays", steps * c.IMAGINED_ROWS)
-    mismatch.gains = args.floats(gains, "gains", c.IMAGINED_ROWS)
-    mismatch.noise = args.floats(noise, "noise", steps * c.IMAGINED_ROWS * plant.sensors)
-    mismatch.rest = args.floats(rest, "rest", plant.actuators)
-    mismatch.bounds = args.floats(bounds, "bounds", 2 * plant.sensors)
-    return mismatch
-
-
 cdef size_t count_steps(Buffer *array, size_t width) except 0:
     """Return the number of steps in an array (steps, IMAGINED_ROWS, width)."""
     cdef size_t step_size = c.IMAGINED_ROWS * width, steps = array.count // step_size
@@ -229,28 +216,26 @@ def reward_gradient(network, outcomes, gradient, /):
     return loss
 
 
-def policy_gradient(plant, reward, actor, objective, starts, gradient, mismatch=None, /):
+def policy_gradient(plant, reward, actor, objective, starts, gradient, /):
     """Write the gradient of `losses.policy_loss` for 32 rows, and return the loss."""
     cdef Arguments args = new_arguments()
     cdef c.plant model = take_plant(args, plant)
     cdef c.reward rewards = take_reward(args, reward, count_features(&model))
     cdef c.actor policy = take_actor(args, actor, &model)
     cdef c.objective goal = take_objective(args, objective, model.sensors)
-    windows, disturbances = starts
+    windows, disturbances, noise = starts
     cdef float *first = args.floats(windows, "windows", c.IMAGINED_ROWS * c.window_of(&model))
-    cdef Buffer *noise = args.array(disturbances, "disturbances", "f")
-    cdef size_t steps = count_steps(noise, model.sensors)
-    cdef c.mismatch drawn
-    cdef c.mismatch *errors = NULL
-    if mismatch is not None:
-        drawn = take_mismatch(args, mismatch, &model, steps)
-        errors = &drawn
+    cdef Buffer *errors = args.array(disturbances, "disturbances", "f")
+    cdef size_t steps = count_steps(errors, model.sensors)
+    cdef float *misreadings = NULL
+    if noise is not None:
+        misreadings = args.floats(noise, "noise", (model.changes + steps) * c.IMAGINED_ROWS * model.sensors)
     cdef float *out = take_layers_gradient(args, gradient, &policy.network)
     cdef c.layers[3] networks = [policy.network, model.network, rewards.network]
     cdef size_t scratch_size = kernels.imagine_scratch(networks, 3, count_features(&model) + rewards.terms, steps)
     cdef void *scratch = args.scratch(scratch_size, sizeof(float))
     with nogil:
         loss = kernels.imagine_policy(
-            &model, &rewards, &policy, &goal, steps, first, noise.view.buf, errors, out, scratch
+            &model, &rewards, &policy, &goal, steps, first, errors.view.buf, misreadings, out, scratch
         )
     return loss

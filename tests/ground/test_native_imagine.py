@@ -65,14 +65,11 @@ def test_each_gradient_is_the_slope_of_its_loss(layout, hidden, actor_hidden, st
     actor = actor_network, False, *normal(2, window), 10.0
     # With even weights, the gradient is the loss's own.
     objective = *normal(2, sensors) + np.float32([[-1], [1]]), 0.9, 0.5, 0.5, 1.0, 0.2, 0.1, 0.0
-    parts = plant, reward, actor, objective, (windows, noise)
+    parts = plant, reward, actor, objective, (windows, noise, None)
     assert_is_slope(lambda out: _learning.policy_gradient(*parts, out), actor_network[1])
 
-    delays = (normal(steps, ROWS) > 0).astype(np.float32)
-    actuation = normal(ROWS, actuators), delays, 1 + normal(ROWS)
-    bounds = normal(2, sensors) + np.float32([[-1], [1]])
-    mismatch = windows + normal(ROWS, window), *actuation, normal(steps, ROWS, sensors), normal(actuators), bounds
-    assert_is_slope(lambda out: _learning.policy_gradient(*parts, out, mismatch), actor_network[1])
+    noisy = windows, noise, normal(changes + steps, ROWS, sensors)
+    assert_is_slope(lambda out: _learning.policy_gradient(*parts[:4], noisy, out), actor_network[1])
 
     for fault in ((LOAD, features, 0), (LOAD, -1, 0), (LOAD + 1, 0, 0), (-1, 0, 0), (0, 2, 0), (0, 0, 2)):
         damaged = np.array([*codes[:2], fault], np.int64), numbers[:3], 0.0

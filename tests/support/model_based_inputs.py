@@ -8,7 +8,6 @@ from torch import nn
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.model_based.losses import ROWS, ModelAutograd, ModelKernels, Objective, Starts
-from gala_mpi.learning.model_based.mismatch import Mismatch
 from gala_mpi.learning.model_based.world import Actor, CostCurves, Dynamics, Network, RewardModel, perceptron
 
 LAYOUTS = st.builds(HistoryLayout, st.integers(1, 13), st.integers(1, 5), st.integers(0, 3), st.integers(0, 3))
@@ -62,27 +61,16 @@ class Random:
     def starts(self, steps):
         return Starts(self.normal(ROWS, self.layout.size), self.normal(steps, ROWS, self.sensors))
 
-    def mismatch(self, starts):
-        steps = len(starts.disturbances)
-        actuators = self.layout.action_size
-        reach = self.normal(self.sensors).abs()
-        reach[2:3] = torch.inf
-        return Mismatch(
-            views=starts.windows + 0.02 * self.normal(ROWS, self.layout.size),
-            commands=self.normal(ROWS, actuators).tanh(),
-            delays=(self.normal(steps, ROWS) > 0).float(),
-            gains=(0.3 * self.normal(ROWS)).exp(),
-            noise=0.3 * self.normal(steps, ROWS, self.sensors),
-            rest=self.normal(actuators).tanh(),
-            bounds=torch.stack([-reach, reach]),
-        )
+    def with_noise(self, starts):
+        readings = self.layout.changes + len(starts.disturbances)
+        return starts._replace(noise=0.03 * self.normal(readings, ROWS, self.sensors))
 
 
-def assert_agree(method, network, *arguments, **keywords):
+def assert_agree(method, network, *arguments):
     found = []
     for engine in (ModelAutograd(), ModelKernels()):
         network.grad.fill_(torch.nan)
-        found.append((getattr(engine, method)(*arguments, **keywords), network.grad.clone()))
+        found.append((getattr(engine, method)(*arguments), network.grad.clone()))
     (expected_loss, expected), (loss, gradient) = found
     assert loss == pytest.approx(expected_loss, rel=1e-4, abs=1e-5)
     assert (gradient - expected).norm() <= 1e-4 * expected.norm()

@@ -2,6 +2,6 @@
 
 `learner` runs a rank. It turns the replay into `experience`, to which `fitting` fits the `world`: by least squares in
 `regression`, and by networks. `evidence` tests that model on steps that it has not seen, and `losses` has the
-equations. A task's formula for the reward runs as a `program`. Under --disturb, `mismatch` comes between the policy and
-the model. The heuristics are in `experience`, which all others import.
+equations. A task's formula for the reward runs as a `program`. `margins` varies the plant in which the policy
+learns. The heuristics are in `experience`, which all others import.
 """

@@ -20,7 +20,7 @@ from gala_mpi.learning.model_based.evidence import Evidence, Inheritance, predic
 from gala_mpi.learning.model_based.experience import HEURISTICS, Experience, Units, tensor
 from gala_mpi.learning.model_based.fitting import Fit, FormulaGuard, Networks, known_changes
 from gala_mpi.learning.model_based.losses import ROWS, ModelAutograd, ModelKernels, Objective, Starts
-from gala_mpi.learning.model_based.mismatch import Mismatches
+from gala_mpi.learning.model_based.margins import Margins
 from gala_mpi.learning.model_based.world import Actor, Network, RewardModel, make_greedy_actor
 from gala_mpi.learning.off_policy import OffPolicy
 from gala_mpi.learning.optimisers import OPTIMISERS, Descent
@@ -188,8 +188,13 @@ class ModelBased(OffPolicy):
         if last is None:
             for _ in range(min(len(rows), MOST_FIRST_FITS)):
                 self._fit.train(self._gradients, self.generator, self._fit_rate)
-        mismatches = self._mismatches(self._fit.experience, rows, successors)
-        self._imagination = Imagination(self._fit, self._evidence, self.settings.gamma, mismatches)
+        self._imagination = Imagination(
+            self._fit,
+            self._evidence,
+            self.settings.gamma,
+            margins=self.settings.margins,
+            disturbs=self.context.config.imagines_disturbances,
+        )
         self.metrics |= self._evidence.metrics()
         return self._fit
 
@@ -210,19 +215,6 @@ class ModelBased(OffPolicy):
     def _experience(self, rows: Array, successors: Array, units: Units) -> Experience:
         return Experience(rows, successors, units, self.simulators.actions, HEURISTICS.longest_horizon)
 
-    def _mismatches(self, experience: Experience, rows: Array, successors: Array) -> Mismatches | None:
-        if not self.context.config.imagines_disturbances:
-            return None
-        simulators = self.simulators
-        return Mismatches(
-            experience,
-            rows,
-            successors,
-            observations=simulators.observations,
-            actions=simulators.actions,
-            layout=self._layout,
-        )
-
     def _actor_in(self, units: Units) -> Actor:
         """Return the policy for windows in these units. Its own statistics change with each step and each mix."""
         means, factors, bound = self.simulators.normaliser.linear_form()
@@ -241,19 +233,22 @@ TINY = 1e-9
 class Imagination:
     """Runs a policy in as much of a fit as the evidence supports, with the caution that it asks for.
 
-    Rollouts begin at real windows, and have the model's real errors as disturbances.
+    Rollouts begin at real windows, and have the model's real errors as disturbances. `margins` and `disturbs` are
+    as `Margins` takes them.
     """
 
     @torch.no_grad()
-    def __init__(self, fit: Fit, evidence: Evidence, gamma: float, mismatches: Mismatches | None = None) -> None:
+    def __init__(
+        self, fit: Fit, evidence: Evidence, gamma: float, *, margins: float = 0.0, disturbs: bool = False
+    ) -> None:
         experience = fit.experience
-        self._mismatches = mismatches
         self._experience = experience
         self._paths = experience.paths[: evidence.horizon]
         self._on_path = experience.on_path[: evidence.horizon]
         self._steps = min(evidence.horizon, HEURISTICS.extrapolation * len(self._paths))
         self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
         self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
+        self._margins = Margins(self._plant, experience, margins, disturbs=disturbs) if margins or disturbs else None
         predicted = self._plant.change(experience.windows, experience.actions)
         self._errors = HEURISTICS.disturbance * _noise_in(known_changes(experience, self._plant) - predicted)
 
@@ -280,8 +275,12 @@ class Imagination:
         within_paths = sources[: len(self._paths)]
         within_paths[:] = torch.where(self._on_path[:, starts], self._paths[:, starts], within_paths)
         batch = Starts(experience.windows[starts], self._errors[sources])
-        mismatch = self._mismatches.draw(starts, self._steps, generator) if self._mismatches else None
-        loss = gradients.of_policy(self._plant, self._reward, actor, self._objective, batch, mismatch=mismatch)
+        if self._margins:
+            batch = batch._replace(noise=self._margins.draw_noise(self._steps, generator))
+            with self._margins.perturbed(*self._margins.draw_actuators(generator)) as plant:
+                loss = gradients.of_policy(plant, self._reward, actor, self._objective, batch)
+        else:
+            loss = gradients.of_policy(self._plant, self._reward, actor, self._objective, batch)
         if math.isfinite(loss) and not actor.network.grad.isfinite().all():
             # Through a chaotic model a gradient can outgrow float32. It would have no meaningful direction anyway.
             actor.network.grad.zero_()

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import torch
 
 from gala_mpi import _learning
-from gala_mpi.learning.model_based.mismatch import Mismatch
 from gala_mpi.learning.model_based.program import RewardProgram
 from gala_mpi.learning.model_based.world import Actor, CostCurves, Dynamics, Network, RewardModel, step_features
 
@@ -44,10 +43,15 @@ class Outcomes(NamedTuple):
 
 
 class Starts(NamedTuple):
-    """Real `windows` (N, W) from which rollouts begin, and the `disturbances` (T, N, D) of their changes."""
+    """Real `windows` (N, W) from which rollouts begin, and the `disturbances` (T, N, D) of their changes.
+
+    Only the policy sees the sensors' `noise` (C + T, N, D), if there is any. It begins with the oldest reading of the
+    first window, which has C changes.
+    """
 
     windows: torch.Tensor
     disturbances: torch.Tensor
+    noise: torch.Tensor | None = None
 
 
 class Objective(NamedTuple):
@@ -107,17 +111,9 @@ def start_weights(shortfalls: torch.Tensor, evenness: float) -> torch.Tensor:
 
 
 def policy_loss(
-    plant: Dynamics,
-    reward: RewardModel,
-    actor: Actor,
-    objective: Objective,
-    starts: Starts,
-    *,
-    mismatch: Mismatch | None = None,
+    plant: Dynamics, reward: RewardModel, actor: Actor, objective: Objective, starts: Starts
 ) -> torch.Tensor:
     """Return minus the imagined return for each step, with the costs of caution.
-
-    The policy sees `views` and gives `commands`. Without a mismatch those are the plant's windows and actions.
 
     Args:
         plant: The model of the plant.
@@ -125,50 +121,28 @@ def policy_loss(
         actor: The policy.
         objective: The discount and the costs of caution.
         starts: Where the rollouts begin.
-        mismatch: What comes between the policy and the plant under --disturb.
     """
     windows = starts.windows
-    if mismatch is not None:
-        views = mismatch.views
-        commands = mismatch.commands
     survivals = torch.ones(len(windows))
     losses = torch.zeros(len(windows))
     shortfalls = torch.zeros(len(windows))
     for step, disturbances in enumerate(starts.disturbances):
-        if mismatch is None:
-            views = windows
-        else:
-            earlier_commands = commands
-        means = actor.means(views)
-        commands = means.tanh()
-        actions = commands if mismatch is None else mismatch.arriving(step, commands, earlier_commands)
+        readings = windows
+        if starts.noise is not None:
+            readings = plant.misread(windows, starts.noise[step : step + 1 + plant.layout.changes])
+        means = actor.means(readings)
+        actions = means.tanh()
         changes = plant.change(windows, actions) + disturbances
         rewards, endings = reward.of(step_features(windows, actions, changes))
-        costs = action_cost(means, views[:, plant.layout.action_columns], objective)
+        costs = action_cost(means, windows[:, plant.layout.action_columns], objective)
         costs = costs + straying_cost(plant.sensors_after(windows, changes), objective)
         # Ending an episode must not pay as a way to escape the costs of caution.
         losses = losses + survivals.detach() * costs - survivals * (rewards + endings * reward.extra(rewards))
         shortfalls += reward.highest - rewards.detach()
         survivals = survivals * objective.gamma * (1 - endings)
         windows = plant.shift(windows, actions, changes)
-        if mismatch is not None:
-            views = next_views(
-                plant, views, commands, mismatch.shown(step, windows[:, plant.layout.observation_columns])
-            )
     steps = len(starts.disturbances)
     return start_weights(shortfalls / steps, objective.evenness) @ losses / steps
-
-
-def next_views(plant: Dynamics, views: torch.Tensor, commands: torch.Tensor, readings: torch.Tensor) -> torch.Tensor:
-    """Return the policy's windows (N, W) one step later.
-
-    Args:
-        plant: The model, which knows the layout and the units of a window.
-        views: The policy's present windows (N, W).
-        commands: The actions (N, A) that it has chosen.
-        readings: The sensors (N, D) as it reads them next.
-    """
-    return plant.shift(views, commands, (readings - views[:, plant.layout.observation_columns]) / plant.ratios)
 
 
 ROWS = 32
@@ -191,14 +165,7 @@ class ModelAutograd:
         return _differentiate(reward_loss(network, outcomes), network)
 
     def of_policy(
-        self,
-        plant: Dynamics,
-        reward: RewardModel,
-        actor: Actor,
-        objective: Objective,
-        starts: Starts,
-        *,
-        mismatch: Mismatch | None = None,
+        self, plant: Dynamics, reward: RewardModel, actor: Actor, objective: Objective, starts: Starts
     ) -> float:
         """Write the gradient of the actor, and return its loss.
 
@@ -208,9 +175,8 @@ class ModelAutograd:
             actor: The policy.
             objective: The discount and the costs of caution.
             starts: Where the rollouts begin.
-            mismatch: What comes between the policy and the plant under --disturb.
         """
-        return _differentiate(policy_loss(plant, reward, actor, objective, starts, mismatch=mismatch), actor.network)
+        return _differentiate(policy_loss(plant, reward, actor, objective, starts), actor.network)
 
 
 def _differentiate(loss: torch.Tensor, network: Network) -> float:
@@ -233,18 +199,11 @@ class ModelKernels(ModelAutograd):
         return _learning.reward_gradient(_array(network), _arrays(outcomes), network.grad.numpy())
 
     def of_policy(
-        self,
-        plant: Dynamics,
-        reward: RewardModel,
-        actor: Actor,
-        objective: Objective,
-        starts: Starts,
-        *,
-        mismatch: Mismatch | None = None,
+        self, plant: Dynamics, reward: RewardModel, actor: Actor, objective: Objective, starts: Starts
     ) -> float:
         policy = _arrays([actor.network, actor.network.has_relu, *actor[1:]])
         given = _plant(plant), _arrays(reward), policy, _arrays(objective), _arrays(starts)
-        return _learning.policy_gradient(*given, actor.network.grad.numpy(), mismatch and _arrays(mismatch))
+        return _learning.policy_gradient(*given, actor.network.grad.numpy())
 
 
 def _plant(plant: Dynamics) -> tuple[Any, ...]:

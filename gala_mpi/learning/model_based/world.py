@@ -70,6 +70,7 @@ class Network:
         linear = [layer for layer in layers.children() if isinstance(layer, nn.Linear)]
         self.widths = np.array([linear[0].in_features, *(layer.out_features for layer in linear)], np.int64)
         self.first_weights = linear[0].weight.data
+        self.first_biases = linear[0].bias.data
         self.has_relu = any(isinstance(layer, nn.ReLU) for layer in layers.children())
 
     @classmethod
@@ -130,6 +131,13 @@ class Dynamics(NamedTuple):
         recent_changes = _pushed(changes, windows[..., self.layout.change_columns])
         recent_actions = _pushed(actions, windows[..., self.layout.action_columns])
         return torch.cat([self.sensors_after(windows, changes), recent_changes, recent_actions], -1)
+
+    def misread(self, windows: torch.Tensor, noise: torch.Tensor) -> torch.Tensor:
+        """Return the windows (N, W), had their last 1 + C readings had this `noise` (1 + C, N, D), the oldest first."""
+        of_changes = (noise.diff(dim=0) / self.ratios).flip(0)
+        return windows + torch.cat(
+            [noise[-1], *of_changes, torch.zeros_like(windows[:, self.layout.action_columns])], 1
+        )
 
     def with_flexibility(self, share: float | torch.Tensor) -> Dynamics:
         """Return the model with only this share of its network."""

@@ -21,7 +21,7 @@ examples = settings(max_examples=40, deadline=None, derandomize=True)
 def test_the_plants_gradient(seed, layout, hidden, steps):
     random = Random(seed, layout, hidden)
     plant = random.plant()
-    windows, changes = random.starts(steps)
+    windows, changes, _ = random.starts(steps)
     stretches = Stretches(windows, random.normal(steps, ROWS, layout.action_size), changes, random.normal(steps, ROWS))
     assert_agree("of_plant", plant.network, plant, stretches._replace(weights=stretches.weights.relu()))
 
@@ -47,15 +47,15 @@ def test_the_policys_gradient(seed, layout, hidden, steps, activation, switches)
 
 @examples
 @given(SEEDS, LAYOUTS, HIDDEN, STEPS, st.booleans())
-def test_the_policys_gradient_under_a_mismatch(seed, layout, hidden, steps, terminates):
+def test_the_policys_gradient_with_noisy_sensors(seed, layout, hidden, steps, terminates):
     random = Random(seed, layout, hidden)
     actor = random.actor(nn.Tanh)
     plant = random.plant()
     # As in a fit, no ratio is near 0.
     plant = plant._replace(ratios=plant.ratios + 0.05)
-    starts = random.starts(steps)
+    starts = random.with_noise(random.starts(steps))
     parts = plant, random.reward(0.7, terminates), actor, random.objective(), starts
-    assert_agree("of_policy", actor.network, *parts, mismatch=random.mismatch(starts))
+    assert_agree("of_policy", actor.network, *parts)
 
 
 @examples
@@ -63,7 +63,7 @@ def test_the_policys_gradient_under_a_mismatch(seed, layout, hidden, steps, term
 def test_a_window_moves_on_as_the_environments_does(seed, layout):
     random = Random(seed, layout, [1])
     plant = random.plant()._replace(ratios=torch.ones(layout.observation_size))
-    windows, (changes,) = random.starts(1)
+    windows, (changes,), _ = random.starts(1)
     actions = random.normal(ROWS, layout.action_size)
     expected = layout.advance(windows.numpy(), actions.numpy(), plant.sensors_after(windows, changes).numpy())
     np.testing.assert_allclose(plant.shift(windows, actions, changes), expected, atol=1e-5)
@@ -83,7 +83,6 @@ def test_the_kernel_refuses_parts_that_do_not_fit():
             ModelKernels().of_policy(*parts)
     with pytest.raises(ValueError, match="whole steps"):
         ModelKernels().of_policy(*parts_of(random)[:4], random.starts(0))
-    mismatch = random.mismatch(random.starts(2))
-    for name, values in mismatch._asdict().items():
-        with pytest.raises(ValueError, match=name):
-            ModelKernels().of_policy(*parts_of(random), mismatch=mismatch._replace(**{name: values[1:]}))
+    starts = random.with_noise(random.starts(2))
+    with pytest.raises(ValueError, match="noise"):
+        ModelKernels().of_policy(*parts_of(random)[:4], starts._replace(noise=starts.noise[1:]))
