@@ -85,6 +85,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "topologies": guides.topologies_table,
     "Pong": games.pong_curves_table,
     "Atari": games.atari_table,
+    "rates": games.rates_table,
     "time to a level": games.time_to_level_table,
     "Pong, methods": games.pong_methods_table,
     "robustness": games.robustness_table,

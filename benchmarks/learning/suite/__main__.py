@@ -31,7 +31,7 @@ from suite.grids import DEFAULTS, RESERVED, expand, list_names, read_list
 from suite.jobs import make_runs, with_version, without_results
 from suite.peers import DROQ, PEERS, STABLE_BASELINES
 from suite.results import Run, read
-from suite.tables.curves import draw_curves
+from suite.tables.curves import draw_curves, draw_sweep
 from suite.tables.scores import score_tables
 from suite.tables.summaries import summary_table
 from suite.tasks import GROUPS, find_task
@@ -52,6 +52,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--dry-run", action="store_true", help="name the missing runs, and make none")
     parser.add_argument("--measures", nargs="+", default=[], metavar="NAME", help="print these beside the returns")
     parser.add_argument("--figure", type=Path, help="draw the learning curves into this file")
+    parser.add_argument("--against", metavar="SETTING", help="let --figure show the final returns against this setting")
     flags = parser.add_argument_group("runs without a list")
     flags.add_argument("--ranks", nargs="+", type=int, default=[], help="train gala-mpi on jobs of these sizes")
     flags.add_argument("--exchange", nargs="+", choices=["gossip", "allreduce", "none"], default=["gossip"])
@@ -143,7 +144,9 @@ def run_benchmark(args: argparse.Namespace) -> int:
         tasks = [task for name in args.tasks for task in GROUPS.get(name, [name]) if find_task(task)]
         results = [run for run in read(out) if run.task in tasks]
     print(report(results, args.measures) or f"{out} has no results of these runs")
-    if args.figure and results:
+    if args.figure and results and args.against:
+        draw_sweep(results, args.figure, args.against)
+    elif args.figure and results:
         draw_curves(results, args.figure)
     return code
 
@@ -155,6 +158,8 @@ def main() -> int:
     for name in ("ranks", "exchange", "algorithm", "peer", "tasks", "seeds", "label", "settings", "budget_factor"):
         if args.list and getattr(args, name) != parser.get_default(name):
             parser.error(f"--{name.replace('_', '-')} does not apply to a list; edit the list, or select with --where")
+    if args.against and not args.figure:
+        parser.error("--against needs --figure")
     try:
         return run_benchmark(args)
     except (ValueError, OSError) as error:

@@ -10,7 +10,7 @@ import numpy as np
 
 from suite.peers import ZOO_A2C
 from suite.results import OURS, RESULTS, Run
-from suite.tables.common import grouped, markdown, matching, published, raw_file
+from suite.tables.common import grouped, list_returns, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
 # A2C and PPO after 4 M steps, from the monitor files in DLR-RM/rl-trained-agents.
@@ -69,6 +69,21 @@ def time_to_level_table() -> str:
     """Tabulate A2C's steps to a level on MinAtar Breakout."""
     keys = {"preset": "preset", "ranks": "ranks", "method": "exchange"}
     return _spreads_table(raw_file("time-to-level"), keys, ["steps_to_level", "mean_return", "correlation"])
+
+
+def rates_table() -> str:
+    """Tabulate every seed's final return in the sweep of the rate, as far as that has been run."""
+    runs = raw_file("rates")
+    sizes = sorted({run.ranks for run in runs})
+    rows = []
+    for (steps, task, network, rate), group in sorted(
+        grouped(runs, "total_steps", "task", "network", "learning_rate").items()
+    ):
+        game = str(task).removeprefix("MinAtar/").removesuffix("-v1")
+        returns = [list_returns(matching(group, ranks=ranks), ".1f", "; ") for ranks in sizes]
+        rows.append([game, f"{steps:,}", f"`{network}`", str(rate), *returns])
+    jobs = [f"Gossip on {ranks}" if ranks > 1 else "Synchronous" for ranks in sizes]
+    return markdown(["Game", "Steps", "Network", "Base rate", *jobs], rows)
 
 
 def pong_methods_table() -> str:
