@@ -130,7 +130,7 @@ def defaults(given: Mapping[str, Any]) -> tuple[str, dict[str, str]]:
         name: text if text == of_games[name] else f"{text or 'None'}; Atari: {of_games[name] or 'None'}"
         for name, text in _preset_defaults(general).items()
     }
-    about = f"The defaults are those of the preset {general}, or of {preset} for Atari and MinAtar."
+    about = f"The defaults are those of the preset {general}, or of {preset} for Atari."
     about += "\nFor those of SAC, add --algorithm sac."
     return about, texts | {"env": of_games["env"]} | _foreign_defaults(general, given)
 

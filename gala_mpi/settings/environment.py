@@ -231,8 +231,9 @@ class EnvironmentConfig:
         if self.env.startswith("ALE/"):
             return "atari", "classic-a2c", "atari-ppo"
         if self.env.startswith("MinAtar/"):
-            # A wrapper may give observations of several parts, which the centred gradients of `atari` do not serve.
-            return ("classic-a2c", "minatar-long") if self.wrapper else ("atari", "classic-a2c", "minatar-long")
+            # A wrapper may give observations of several parts, which centred gradients do not serve.
+            general = "classic-a2c", "minatar-long"
+            return general if self.wrapper else ("minatar-a2c", *general)
         # The older ids of Atari games get the presets that suit frames with any preprocessing.
         return ("classic-a2c", "atari-ppo") if self.env.startswith("ale_py:") or "NoFrameskip-" in self.env else ()
 

@@ -44,11 +44,11 @@ class SharedSettings:
     learning_rate: float = 7e-4
     """Base learning rate, which --learning-rate-scaling adjusts to the size of the job."""
     learning_rate_scaling: Literal["sqrt", "linear", "effective", "ranks", "none"] = "sqrt"
-    """sqrt: multiply the learning rate by sqrt(n / 16), where n counts the simulators of all ranks that share what they
-    learn; linear: as sqrt, but under gossip the rate grows in proportion to the ranks; effective: as sqrt, but n counts
-    only the topology's effective neighbours, which `gala-mpi topology` prints; ranks: under gossip, multiply by the
-    square root of the number of ranks, up to 64; none: use the rate as it is. Under gossip a scaled rate falls when
-    ranks are lost or have finished."""
+    """Leave this to the preset. ranks: the rule for gossip, which multiplies the learning rate by the square root of
+    the number of ranks, up to 64; none: use the rate as it is. For Atari's presets, sqrt: multiply by sqrt(n / 16),
+    where n counts the simulators of all ranks that share what they learn, as the GALA paper does; linear: multiply by
+    that and by the root of the ranks that gossip. effective, which no preset uses: as sqrt, but n counts only the
+    topology's effective neighbours. Under gossip a scaled rate falls when ranks are lost or have finished."""
     learning_rate_max: float | None = None
     """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"

@@ -36,7 +36,7 @@ def test_presets_load_and_name_themselves(preset: str) -> None:
         ("--env ALE/Breakout-v5 --simulators 4", "atari"),
         ("--env=ale_py:ALE/Pong-v5 --algorithm a2c --core none --network nature-cnn", "atari"),
         ("--env CartPole-v1 --env ALE/Pong-v5", "atari"),
-        ("--env MinAtar/Breakout-v1", "atari"),
+        ("--env MinAtar/Breakout-v1", "minatar-a2c"),
         ("--env MinAtar/Breakout-v1 --algorithm ppo", "minatar-long"),
         ("--env MinAtar/Breakout-v1 --wrapper gymnasium.wrappers:TimeAwareObservation", "classic-a2c"),
         ("--env CartPole-v1", "ppo"),

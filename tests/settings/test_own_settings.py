@@ -59,7 +59,7 @@ def as_file(**settings):
             for env, algorithm, preset in [
                 ("ALE/Pong-v5", None, "atari"),
                 ("ALE/Pong-v5", "ppo", "atari-ppo"),
-                ("MinAtar/Breakout-v1", "a2c", "atari"),
+                ("MinAtar/Breakout-v1", "a2c", "minatar-a2c"),
                 ("MinAtar/Breakout-v1", "ppo", "minatar-long"),
             ]
         ),

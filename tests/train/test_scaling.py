@@ -55,6 +55,8 @@ RATE = load_preset("ppo").learner.learning_rate
         ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.004, 0.2)),
         ("--preset atari-ppo --total-simulators 64 --rollout-steps 5", 64, (1, 5, 0.00025, 0.1)),
         ("--preset atari-ppo --total-simulators 64 --core lstm", 32, (2, 128, 0.00025, 0.1)),
+        ("--env MinAtar/Freeway-v1", 32, (2, 5, 0.006 * math.sqrt(32), 0.2)),
+        ("--env MinAtar/Freeway-v1 --exchange allreduce", 32, (2, 5, 0.006, 0.2)),
         ("--preset gala-atari", 4, (16, 5, 0.0014, 0.2)),
         ("--algorithm a2c", 4, (4, 8, 0.002, 0.2)),
     ],
