@@ -6,6 +6,7 @@ import contextlib
 import io
 import logging
 import os
+import re
 import textwrap
 import warnings
 from collections.abc import Iterator, Sequence
@@ -109,8 +110,16 @@ def _draw_lines(axes: Axes, panel: Panel, labels: Sequence[str], spacing: float)
         axes.axhline(limit, label="limit", color=LIMIT_COLOUR, linewidth=3, alpha=0.35)
     if (panel.set_point or panel.limits) and (shown := _range_of_interest(panel)):
         axes.set_ylim(shown)
-    axes.set_ylabel(textwrap.fill(panel.label, LABEL_WIDTH, max_lines=4))
+    axes.set_ylabel(_wrap(panel.label))
     axes.grid(alpha=0.25)
+
+
+def _wrap(label: str) -> str:
+    """Break a long label into lines, first of all after an agent's number and before the key of a Dict."""
+    if len(label) <= LABEL_WIDTH:
+        return label
+    parts = re.split(r"(?<=\d:) |(?<=observation)(?=\[')", label, maxsplit=2)
+    return "\n".join(textwrap.fill(part, LABEL_WIDTH, max_lines=3) for part in parts)
 
 
 def _range_of_interest(panel: Panel) -> tuple[float, float] | None:
