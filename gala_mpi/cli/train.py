@@ -58,6 +58,7 @@ COMMON = {
         "--total-steps": "Steps of all ranks together, such as 500k or 10M.",
         "--time-limit-s": "End after this number of seconds.",
         "--stop-at-return": "End once the mean return reaches this.",
+        "--baseline": "A controller to beat in the acceptance test. Repeatable.",
         "--eval-every": "Steps between two evaluations.",
         "--resume": "Continue this run, on any number of ranks.",
         "--init-from": "Start a new run from this run's policy.",

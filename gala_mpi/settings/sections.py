@@ -14,6 +14,9 @@ from gala_mpi.settings.environment import EnvironmentConfig
 from gala_mpi.settings.learner import LearnerConfig
 from gala_mpi.settings.schema import Repeated, Stored, above_zero, at_least, fraction
 
+# At the default budget, episodes of 200 steps then leave two each for the policy and for no control.
+ACCEPTANCE_SHARE = 0.5
+
 
 @dataclass(frozen=True, kw_only=True)
 class RunConfig:
@@ -47,7 +50,7 @@ class RunConfig:
     """Agent steps of all ranks together between two evaluations. Their returns then choose the best checkpoint.
     None: no evaluation during training."""
     eval_episodes: int = 10
-    """Episodes of each evaluation during training."""
+    """Episodes of each evaluation during training, and the most of each controller in the acceptance test."""
     stop_at_return: float | None = None
     """The run ends once the mean return reaches this: that of an evaluation with --eval-every, else that of the recent
     training episodes."""
@@ -62,6 +65,15 @@ class RunConfig:
     """Where evaluations during training run. new: on further simulators. own: on those of training, between
     their episodes; that needs one simulator a rank, and ranks that do not wait for each other. auto: own for a task
     file where that is so, unless it holds starts out for evaluation; else new."""
+    acceptance_share: float | None = None
+    """Training ends with an acceptance test of the policy against no control, the base controller and any --baseline.
+    It takes at most this share of the steps of training, on top of them. 0: no test. None: 0.5 under --algorithm auto
+    or with --baseline, and otherwise 0."""
+    baseline: Repeated = ()
+    """What the acceptance test compares the policy with too: a controller as module:function, a constant action, or
+    random. Repeat the option for each. A resume does not keep it."""
+    ignores_history: Stored[bool] = False
+    """Whether SAC leaves aside the history in its observations, which is there for the model of a hand-over."""
     hands_over: Stored[bool] = False
     """Whether SAC goes on from the model-based learner's transitions if that one fails, as under --algorithm auto."""
 
@@ -71,12 +83,20 @@ class RunConfig:
         if self.init_from is not None:
             object.__setattr__(self, "init_from", at_home("init_from", self.init_from))
         at_least(self, 1, "total_steps", "eval_every")
+        at_least(self, 0, "acceptance_share", below=2**20)
         at_least(self, 1, "eval_episodes", below=2**20)
         if self.stop_at_return is not None and not abs(self.stop_at_return) < float("inf"):
             raise ConfigError("stop_at_return", self.stop_at_return, "a finite number")
         above_zero(self, "time_limit_s")
         if not 0 <= self.seed < 2**63:
             raise ConfigError("seed", self.seed, "an integer from 0 to 2**63 - 1")
+
+    @property
+    def tested_share(self) -> float:
+        """The most steps of the acceptance test, as a share of those of training."""
+        if self.acceptance_share is not None:
+            return self.acceptance_share
+        return ACCEPTANCE_SHARE if self.baseline else 0.0
 
 
 MLP = "mlp"

@@ -111,7 +111,7 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
     },
 }
 ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {
-    "run": {"hands_over": False},
+    "run": {"acceptance_share": None, "baseline": [], "hands_over": False, "ignores_history": False},
     "environment": {"float32_history": True},
     "learner": {"margins": 0.0},
 }

@@ -19,6 +19,7 @@ from gala_mpi.settings.config import FLAG
 from gala_mpi.settings.environment import named_environment
 from gala_mpi.settings.resolve import with_file
 from gala_mpi.settings.schema import flag_name
+from gala_mpi.settings.sections import ACCEPTANCE_SHARE
 from gala_mpi.train.configure import Resolution, learning_ranks, read_settings, resolve, saved_run, trained_run
 from gala_mpi.train.scaling import check_spaces
 from gala_mpi.units import format_count
@@ -140,6 +141,8 @@ def _choose(flags: Mapping[str, Any], size: int, *, dry: bool, unsuited: Collect
     chosen: dict[str, Any] = {"algorithm": name}
     if steps is None and name in BUDGETS:
         chosen["total_steps"] = max(BUDGETS[name], STEPS_PER_RANK[name] * ranks)
+    if given.get("acceptance_share") is None:
+        chosen["acceptance_share"] = ACCEPTANCE_SHARE
     resolution = read_settings({**flags, **chosen}, size, dry=dry)
     resolution.flags = flags
     resolution.candidates = candidates

@@ -347,6 +347,7 @@ def _build_around(
         info=info,
         lease=lease,
         simulators=simulators,
+        plant_actions=opened.raw.actions,
         model=model,
         algorithm=algorithm,
         peers=peers,

@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from gala_mpi.control.controllers import find_controller
+from gala_mpi.control.controllers import RANDOM, find_controller, parse_constant
 from gala_mpi.envs.instance import seed_at_start
 from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import find_kind, other_kinds
@@ -175,6 +175,9 @@ def check(config: TrainConfig, size: int, *, dry: bool = False) -> TrainConfig:
         log.warning("%s", warning)
     if config.environment.base_controller:
         find_controller("base_controller", config.environment.base_controller)
+    for baseline in config.run.baseline:
+        if parse_constant(baseline) is None and baseline != RANDOM:
+            find_controller("baseline", baseline)
     if config.record.tensorboard and find_spec("tensorboard") is None:
         raise ConfigError.because("tensorboard", "requires TensorBoard: pip install 'gala-mpi[tensorboard]'")
     _check_folder(config.record.out, config.run.resume)
@@ -284,7 +287,11 @@ def _unused_settings(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[st
     for kind in other_kinds(config.environment):
         yield kind.own_settings, f"{config.environment.env} is not {kind.title}"
     if config.run.eval_every is None:
-        yield ("eval_episodes", "eval_greedy", "eval_simulators"), "--eval-every is not given"
+        yield ("eval_greedy", "eval_simulators"), "--eval-every is not given"
+    if config.run.eval_every is None and not config.run.tested_share:
+        yield ("eval_episodes",), "--eval-every is not given"
+    if not config.run.tested_share:
+        yield ("baseline",), "--acceptance-share is 0"
     if config.environment.base_controller is None:
         yield ("max_correction",), "--base-controller is not given"
     if not config.environment.max_action_change:

@@ -9,7 +9,7 @@ import gc
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -151,6 +151,7 @@ class Launch:
             held = setting_up.enter_context(_holding(config, comm)) if config.run.resume else None
             # Only now: torch takes seconds to import, and a bad setting should be reported at once.
             with _for_good():
+                from gala_mpi.train.acceptance import AcceptanceTest, Plant
                 from gala_mpi.train.build import build_trainer
                 from gala_mpi.train.hand_over import settings_for_sac
                 from gala_mpi.train.loop import run_loop
@@ -183,13 +184,15 @@ class Launch:
             result = shutdown.meet(self.stop)
             self.result = result.following(before) if before else result
             self.error = shutdown.error
+            is_tested = config.run.tested_share and not (result.faults or shutdown.hands_over)
+            plant = Plant.of_trainer(trainer) if is_tested else None
             self.is_logging_rank = comm.rank == trainer.peers.run_table.logging_rank
             if self.is_logging_rank:
                 energy_j = [0.0, 0.0] if result.lost else shutdown.energy_j.tolist()
                 if shutdown.hands_over:
                     self._announce(f"auto: {trainer.stop_rule.hand_over_reason}")
                 else:
-                    verdict = shutdown.judge(result)
+                    verdict = shutdown.judge(result, is_tested=plant is not None and not result.exit_code)
                     self._announce(describe_end(trainer, result, nodes=nodes, energy_j=energy_j, verdict=verdict))
                 with trainer.deadlines.files():
                     # Where checkpoints could not be written, the next start is not to count on them.
@@ -199,6 +202,11 @@ class Launch:
         if not result.lost:
             shutdown.free()
             _unfreed.remove(shutdown)
+        if plant is not None:
+            test = AcceptanceTest(
+                result, plant, watchdog, self.stop, None if make is make_one else make, self._announce
+            )
+            self.result = replace(self.result, verdict=test.run(comm))
         return result, settings_for_sac(result, with_file(resolution.flags)) if shutdown.hands_over else None
 
     def _repeat_draws(self, config: TrainConfig, comm: Intracomm) -> None:

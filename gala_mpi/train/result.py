@@ -53,6 +53,8 @@ class TrainResult:
     """Whether this rank's progress thread was stuck in MPI at the end. If so, those in `lost` may be healthy."""
     unwritten_transitions: int = 0
     """The transitions of all ranks that never reached the disk, or only this rank's if some ranks were lost."""
+    verdict: str | None = None
+    """That of the acceptance test: "accepted", "rejected" or "undecided". None without a test."""
 
     @property
     def faults(self) -> list[str]:

@@ -290,8 +290,11 @@ class Shutdown:
             return [rank for rank in range(self._comm.size) if rank != self._comm.rank]
         return run_table.lost
 
-    def judge(self, result: TrainResult) -> list[str]:
-        """Return the lines that say whether the run has ended below its best or a baseline. Call it after `meet`."""
+    def judge(self, result: TrainResult, *, is_tested: bool) -> list[str]:
+        """Return the lines that say whether the run has ended below its best. Call it after `meet`.
+
+        If the run `is_tested` afterwards, they leave open which policy it keeps.
+        """
         trainer = self._trainer
         sums = self._sums[2:].reshape(trainer.stages.sums.shape)
         with trainer.deadlines.files():
@@ -302,6 +305,7 @@ class Shutdown:
                 sums=sums,
                 ranks=self._comm.size,
                 update=self._position.update,
+                is_tested=is_tested,
             )
 
     def free(self) -> None:

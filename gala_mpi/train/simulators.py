@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gala_mpi.control.controllers import make_baseline
 from gala_mpi.control.policy_view import policy_view
 from gala_mpi.envs.instance import SimulatorPlacement, derive_seeds
 from gala_mpi.envs.kinds.registry import find_kind
@@ -103,6 +104,8 @@ def open_simulators(
     adopt_layout(config, comm, info, raw)
     match_simulators(config, comm, info, raw)
     check_signals(config, comm, info, raw)
+    if config.run.baseline:
+        on_first_rank(comm, lambda: _check_baselines(config, raw))
     # The metrics that a simulator declares itself are logged without --log-info, and stored so for `watch`.
     log_info = config.environment.log_info
     if declared := [key for key in comm.bcast(raw.chain.metrics) if key not in log_info]:
@@ -121,6 +124,12 @@ def open_simulators(
         # This is not stored: the next start derives it again.
         config = for_ranks(config, comm.size, raw.agents)
     return OpenedSimulators(config, raw, own, view, digests)
+
+
+def _check_baselines(config: TrainConfig, simulators: Simulators) -> None:
+    """Raise ConfigError now for a baseline that the acceptance test would refuse after training."""
+    for name in config.run.baseline:
+        make_baseline(name, simulators.observations, simulators.actions, 1)
 
 
 def _make(

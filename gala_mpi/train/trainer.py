@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gala_mpi.envs.simulators import Simulators
+from gala_mpi.envs.spaces import Actions
 from gala_mpi.files import first_line
 from gala_mpi.learning.algorithm import Algorithm, Prediction
 from gala_mpi.learning.policies.networks import Model
@@ -49,6 +50,8 @@ class Trainer:
     """Keeps other jobs out of that folder."""
     simulators: Simulators
     """The simulators as the policy sees them, but without normalisation."""
+    plant_actions: Actions
+    """The actions of the simulators themselves, which a base controller or a rate limit stands in front of."""
     model: Model
     """The networks, and their flat parameters."""
     algorithm: Algorithm

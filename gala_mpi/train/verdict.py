@@ -1,4 +1,4 @@
-"""Finds out whether a run has got worse: while it trains, and at its end against its best and stored baselines.
+"""Finds out whether a run has got worse: while it trains, and at its end against its best.
 
 The evidence at the end is that of --eval-every, or else the training episodes of all ranks, summed by the stage in
 which they ended. That costs no step. Rank 0 remembers its policy at the start of each stage. The sums travel with the
@@ -19,18 +19,14 @@ import numpy.typing as npt
 from gala_mpi.envs.kinds.kind import training_conditions
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.steps import Episode
-from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.choice import choose
-from gala_mpi.files import first_line, read_file
+from gala_mpi.files import first_line
 from gala_mpi.runs.checkpoint import Checkpoint
-from gala_mpi.runs.evaluations import COMPARISONS_FILE, Comparison, read_comparisons
 from gala_mpi.runs.json_files import FALL_FILE, Ending, write_ending
-from gala_mpi.runs.run_folder import RunInfo, config_file
-from gala_mpi.runs.stored_settings import environment_key
+from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.runs.trend import LEAST_EPISODES, LOOK_EVERY, Sample, Trend, best_before_fall, standard_deviation, trend
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
-from gala_mpi.settings.files import CONFIG_BYTES, read_config
 from gala_mpi.train.callbacks import Callback, TrainingState
 from gala_mpi.train.checkpointer import Checkpointer
 from gala_mpi.train.rank_state import Position, StateLock
@@ -223,7 +219,14 @@ def merged_stages(sums: npt.NDArray[np.float64], least: int) -> list[Sample]:
 
 
 def conclude(
-    result: TrainResult, info: RunInfo, *, stages: ReturnStages, sums: npt.NDArray[np.float64], ranks: int, update: int
+    result: TrainResult,
+    info: RunInfo,
+    *,
+    stages: ReturnStages,
+    sums: npt.NDArray[np.float64],
+    ranks: int,
+    update: int,
+    is_tested: bool,
 ) -> list[str]:
     """Judge the run, store the verdict, and return the lines that report it. Only the logging rank calls this.
 
@@ -236,6 +239,7 @@ def conclude(
         sums: The sum of `ReturnStages.sums` over all ranks.
         ranks: The number of ranks that learn.
         update: This rank's last update.
+        is_tested: Whether an acceptance test follows, which then chooses the run's policy.
     """
     config = result.config
     # Ranks that share nothing have no common policy, and `eval` takes their best one anyway.
@@ -252,7 +256,6 @@ def conclude(
 
     last = samples[-1]
     ending = f"mean return {last.mean:.4g} over the last {format_count(last.episodes, kind)}"
-    lines = []
     # Without evaluations, an earlier best may be of the conditions that rank 0 has.
     if stages.earlier_best > -math.inf and (config.run.eval_every is not None or sums.shape[1] == 1):
         samples.insert(0, replace(last, mean=stages.earlier_best, index=-1))
@@ -261,23 +264,13 @@ def conclude(
         write_ending(info.folder, info.run_id, Ending(update, has_fallen=best is not None, last_return=last.mean))
     except OSError as error:
         log.warning("%s cannot be written (%s); free disk space", info.folder / FALL_FILE, first_line(error))
-    if best:
-        when = _keep_best(result, stages, best)
-        is_kept = choose(info.folder).is_best
-        outcome = "eval and export take the best policy" if is_kept else "no better trained policy is stored"
-        lines.append(f"below its best: {ending}, but {best.mean:.4g} {when}; {outcome}")
-
-    baseline = max(_known_baselines(config, info), key=lambda known: known.baseline_return, default=None)
-    if baseline is None:
-        return lines
-    reference = replace(last, mean=baseline.baseline_return, episodes=max(baseline.episodes, 1))
-    if not is_like_eval(config):
-        reason = "the run's episodes have other starts, conditions or disturbances than those of eval"
-        lines.append(f"not compared with the baseline {baseline.baseline}: {reason}; repeat gala-mpi eval")
-    elif trend(reference, last) is Trend.FALLING:
-        advice = f"use {baseline.baseline}, unless gala-mpi eval finds the policy better"
-        lines.append(f"below a baseline: {ending}, but {baseline.baseline_return:.4g} in {COMPARISONS_FILE}; {advice}")
-    return lines
+    if best is None:
+        return []
+    line = f"below its best: {ending}, but {best.mean:.4g} {_keep_best(result, stages, best)}"
+    if is_tested:
+        return [line]
+    is_kept = choose(info.folder).is_best
+    return [f"{line}; {'eval and export take the best policy' if is_kept else 'no better trained policy is stored'}"]
 
 
 def _keep_best(result: TrainResult, stages: ReturnStages, best: Sample) -> str:
@@ -288,29 +281,3 @@ def _keep_best(result: TrainResult, stages: ReturnStages, best: Sample) -> str:
         return f"after {format_count(result.evaluations[best.index].total_steps, 'step')}"
     steps = stages.keep_policy(best)
     return "earlier" if steps is None else f"after {format_count(steps, 'step')}"
-
-
-def is_like_eval(config: TrainConfig) -> bool:
-    """Return whether the run's episodes are like those of `eval`: undisturbed, held out, and in one condition."""
-    kind = find_kind(config.environment)
-    is_training = config.run.eval_every is None
-    if is_training and config.for_real_episodes().environment.disturb:
-        return False
-    if kind.describe().holds_out and (is_training or config.run.eval_simulators == "own"):
-        return False
-    return len(training_conditions(kind)) == 1
-
-
-def _known_baselines(config: TrainConfig, info: RunInfo) -> list[Comparison]:
-    """Read the baselines that `eval` has run in this environment. There are none if a resume has changed it."""
-    try:
-        baselines = [one for one in read_comparisons(info.folder, info.run_id) if not one.changes]
-        for segment in range(info.segment) if baselines else ():
-            text = read_file(config_file(info.folder, segment), CONFIG_BYTES).decode()
-            earlier = read_config(text, "resume", str(info.folder))
-            if environment_key(earlier.as_dict()) != environment_key(config.as_dict()):
-                return []
-    except (OSError, ValueError, ConfigError) as error:
-        log.warning("the run is not compared with the baselines in %s (%s)", COMPARISONS_FILE, first_line(error))
-        return []
-    return baselines

@@ -23,7 +23,6 @@ from gala_mpi.runs.stored_settings import environment_key
 from gala_mpi.settings import EnvironmentConfig, TrainConfig
 from gala_mpi.settings.env_kwargs import Condition
 from gala_mpi.train.configure import read_settings
-from gala_mpi.train.verdict import is_like_eval
 
 THREE = ("nominal", "rich:bonus=10", "poor:bonus=-10", "poor:swing=2")
 GAUGE = EnvironmentConfig(env="gauges:Gauge", simulators=4, condition=THREE, unseen_condition=("odd:bonus=7",))
@@ -130,12 +129,6 @@ def test_a_resume_and_stored_transitions_notice_other_conditions_of_training(tmp
     assert len(check_changes(before, TrainConfig(environment=replace(GAUGE, unseen_condition=())), tmp_path)) == 1
     differences = Origin.of(other.environment).differences(Origin.read(environment_key(before.as_dict())))
     assert list(differences) == [f"--condition poor:{key} is given only there" for key in ("bonus", "swing")]
-
-
-def test_returns_of_several_conditions_or_under_disturbances_are_not_held_against_a_stored_baseline():
-    plain = replace(GAUGE, condition=())
-    environments = plain, GAUGE, replace(plain, disturb=True)
-    assert [is_like_eval(TrainConfig(environment=one)) for one in environments] == [True, False, False]
 
 
 def test_a_task_files_conditions_go_over_its_keys(task):

@@ -259,7 +259,9 @@ def test_every_setting_is_explained_in_the_help() -> None:
     for section in dataclasses.fields(TrainConfig):
         for field in dataclasses.fields(getattr(TrainConfig(), section.name)):
             is_listed = f"--{field.name.rstrip('_').replace('_', '-')} " in text.replace(",", " ")
-            assert is_listed == (field.name not in ("float32_history", "hands_over", "variance_floor")), field.name
+            assert is_listed == (
+                field.name not in ("float32_history", "hands_over", "ignores_history", "variance_floor")
+            ), field.name
 
 
 @pytest.mark.parametrize(

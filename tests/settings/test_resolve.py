@@ -358,7 +358,7 @@ def test_a_dry_run_needs_no_mpi_writes_nothing_and_foretells_the_run(one_mpi, tm
     real = one_mpi.run(2, "-m", "gala_mpi", *args, cwd=tmp_path)
     assert real.returncode == 0, real.stderr
     for name, value in schema.flat_values(saved_config(Path("run"))).items():
-        if name in ("variance_floor", "float32_history", "hands_over"):
+        if name in ("variance_floor", "float32_history", "hands_over", "ignores_history"):
             continue
         assert rows(dry.stdout)[name][0] == (schema.as_text(value) or "-") or name in LEFT_OUT, name
     told, foretold = (re.findall(r"(?m)^(?:batch|learner): .*", one.stdout) for one in (real, dry))

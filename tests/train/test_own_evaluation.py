@@ -12,11 +12,10 @@ from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.supervisor import Background
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.episodes import EvaluatedEpisode
-from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
+from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.train.configure import evaluates_on_own, read_settings
 from gala_mpi.train.own_simulator import EpisodePool, EpisodeRequest, OwnSimulator
 from gala_mpi.train.rank_state import RolloutAbandonedError
-from gala_mpi.train.verdict import is_like_eval
 
 STILL = np.zeros((1, 1), np.float32)
 
@@ -153,9 +152,3 @@ def test_held_out_starts_are_given_up_only_on_request_and_with_a_warning(held_ou
     assert "held-out" not in caplog.text
     assert is_own(env=held_out, eval_simulators="own")
     assert "held-out" in caplog.text
-
-
-def test_returns_from_the_starts_of_training_are_not_held_against_a_baseline_from_held_out_ones(held_out):
-    runs = RunConfig(), RunConfig(eval_every=9, eval_simulators="own"), RunConfig(eval_every=9)
-    environment = EnvironmentConfig(env=held_out)
-    assert [is_like_eval(TrainConfig(run=run, environment=environment)) for run in runs] == [False, False, True]

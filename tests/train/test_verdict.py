@@ -1,4 +1,4 @@
-"""A run that ends below its best, or below a baseline, says so and keeps the better policy."""
+"""A run that ends below its best says so and keeps the better policy."""
 
 import re
 from unittest.mock import Mock
@@ -35,18 +35,6 @@ for name in ("sac", "model-based"):
     train(name, out=name, algorithm=name, learning_starts=1000, **small)
 train("rising", out="rising", env_kwargs={"peak": 1000}, **small, **ppo)
 train("resumed", resume="ppo", total_steps=288)
-"""
-ALONE = """
-import gala_mpi
-from hill import Hill
-
-small = {"simulators": 1, "hidden": (8,), "rollout_steps": 4, "epochs": 1, "minibatches": 1}
-gala_mpi.train(Hill, env_kwargs={"effort": 1000}, total_steps=8, out="run", verbose=False, **small)
-gala_mpi.evaluate("run", Hill, baseline=["zero"], episodes=5)
-gala_mpi.train(Hill, total_steps=408, resume="run", time_limit_s=10**6)
-gala_mpi.train(Hill, total_steps=8, out="disturbed", disturb=True, verbose=False, **small)
-gala_mpi.evaluate("disturbed", Hill, baseline=["zero"], episodes=5)
-gala_mpi.train(Hill, total_steps=80, resume="disturbed")
 """
 
 
@@ -109,10 +97,3 @@ def test_every_algorithm_keeps_the_policy_of_its_peak_from_the_episodes_of_all_r
         assert 24 <= read_checkpoint_metadata(best).agent_steps <= 72
     assert "below its best" not in said["rising"] and not list((tmp_path / "rising").rglob(BEST))
     assert re.search(r"^below its best: .* before the resume", said["resumed"], re.M)
-
-
-@pytest.mark.extended
-def test_a_baseline_of_an_earlier_evaluation_is_named(one_mpi, tmp_path):
-    said = run(one_mpi, 1, ALONE, tmp_path)
-    assert re.search(r"^below a baseline: .* use zero,", said, re.M)
-    assert said.count("not compared with the baseline zero") == 1
