@@ -253,6 +253,9 @@ class Scales:
     Critics learn (Q - centre) / unit. The centre is the mean value, given the mean reward and how often episodes
     terminate. This changes no policy's rank, and makes the units of rewards irrelevant. `moments` (3, 3) are the count,
     mean and sum of squares of the reward, of `terminated`, and of their product.
+
+    Attributes:
+        ignored_columns: The columns of flat observations that the networks see as 0, if any.
     """
 
     def __init__(self, normaliser: Normaliser, moments: Array, actions: Actions) -> None:
@@ -262,6 +265,7 @@ class Scales:
         self._statistics = RunningStatistics(moments, "relative")
         self._inherited_moments: Array | None = None
         self._first_rewards: Array = np.empty(0)
+        self.ignored_columns: slice | None = None
         self.outliers = RewardOutliers(normaliser.warnings)
 
     def change_environment(self) -> None:
@@ -302,7 +306,11 @@ class Scales:
 
     def observations(self, raw: Array) -> Array:
         """Return observations as the networks see them, in float32."""
-        return self._normaliser.normalise(raw).astype(np.float32, copy=False)
+        if self.ignored_columns is None:
+            return self._normaliser.normalise(raw).astype(np.float32, copy=False)
+        observations = self._normaliser.normalise(raw).astype(np.float32)
+        observations[..., self.ignored_columns] = 0
+        return observations
 
     def of_values(self, gamma: float) -> tuple[float, float]:
         """Return the centre and the unit of values at this discount."""

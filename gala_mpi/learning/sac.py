@@ -22,6 +22,7 @@ import torch
 from torch import nn
 
 from gala_mpi import _learning
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.envs.spaces import Actions, Array, Observations
 from gala_mpi.learning.algorithm import Context, Saved
 from gala_mpi.learning.off_policy import OffPolicy
@@ -145,6 +146,10 @@ def _action_penalty(progress: float, elapsed: float) -> float:
     return HEURISTICS.first_action_penalty * max(1 - faded, 0)
 
 
+def _history_columns(config: TrainConfig, observations: Observations, actions: Actions) -> slice:
+    return slice(HistoryLayout.of(config.environment, observations, actions).observation_size, None)
+
+
 # NumPy's overhead would exceed a small gradient step, so the batches of several steps are drawn at once.
 DRAWN_ROWS = 512
 # The name of the target networks in checkpoints.
@@ -165,7 +170,12 @@ class SAC(OffPolicy):
         cls, config: TrainConfig, observations: Observations, actions: Actions, generator: torch.Generator
     ) -> Policy:
         cls.check_spaces(config, observations, actions)
-        return make_sac_actor(config.policy, observations, actions, generator)
+        actor = make_sac_actor(config.policy, observations, actions, generator)
+        if config.run.ignores_history:
+            # With inputs of 0 in training these weights stay 0, so the policy ignores them wherever it runs.
+            first_layer = next(module for module in actor.modules() if isinstance(module, torch.nn.Linear))
+            first_layer.weight.data[:, _history_columns(config, observations, actions)] = 0
+        return actor
 
     @classmethod
     def make_auxiliary(cls, config: TrainConfig, actor: Policy, generator: torch.Generator) -> torch.nn.Module:
@@ -174,6 +184,9 @@ class SAC(OffPolicy):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._action_dimensions = context.model.actor.distribution.noise
+        if context.config.run.ignores_history:
+            spaces = self.simulators.observations, self.simulators.actions
+            self.scales.ignored_columns = _history_columns(context.config, *spaces)
 
         model = context.model
         auxiliary = cast(Auxiliary, model.auxiliary)

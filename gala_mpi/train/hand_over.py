@@ -117,7 +117,7 @@ def describe_stall(rewards: Array) -> str | None:
 def settings_for_sac(result: TrainResult, given: Collection[str]) -> Resolution:
     """Return the settings that resume a run with SAC's preset, for what is left of its budget and time.
 
-    The environment stays as it is, history included, so that the transitions fit. So does what the user has chosen.
+    The environment stays as it is, so that the transitions fit. So does what the user has chosen.
 
     Args:
         result: How the model-based learner has ended.
@@ -136,6 +136,8 @@ def settings_for_sac(result: TrainResult, given: Collection[str]) -> Resolution:
     # With a limit that has passed meanwhile, the segment ends at once.
     left_s = limit_s and max(limit_s - result.seconds, math.ulp(limit_s))
     run = replace(config.run, preset=after["preset"], resume=result.folder, time_limit_s=left_s)
+    # SAC learns far more slowly from the long window of the model. It keeps one that was asked for, as by --disturb.
+    run = replace(run, ignores_history=chosen.isdisjoint(("history", "disturb")))
     settings = SourcedSettings()
     settings.values = own | flat_values(run) | {name: after[name] for name in names} | {"algorithm": SAC, "out": None}
     return Resolution(settings, config)

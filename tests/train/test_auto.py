@@ -156,7 +156,7 @@ def hand_over():
 
     events = Events()
     given = {"env": "test_auto:Unpredictable", "algorithm": "auto", "replay_ratio": 0.1, "budget": "per-rank"}
-    own = {"hidden": (8,), "disturb": True, "keep_checkpoints": 1000}
+    own = {"acceptance_share": 0, "hidden": (8,), "disturb": True, "keep_checkpoints": 1000}
     result = gala_mpi.train(total_steps=1500, out="run", callbacks=events, **own, **given)
     assert events.seen == ["start model-based", "end sac", "close"]
     assert result.total_steps == 1500 and result.stopped is None
@@ -166,9 +166,10 @@ def hand_over():
             shutil.copytree("run", copy, ignore=shutil.ignore_patterns("segment-1*", "best*"))
     for run in ("run", "killed"):
         assert gala_mpi.train(total_steps=1520, resume=run, **given).total_steps == 1520
+    gala_mpi.train(total_steps=1500, out="plain", acceptance_share=0, **given)
     warm = gala_mpi.train(total_steps=8, init_from="stopped", out="warm", **given).config
     assert warm.learner.algorithm == "model-based" and warm.run.hands_over
-    gala_mpi.train("CartPole-v1", algorithm="auto", total_steps=128, out="discrete")
+    gala_mpi.train("CartPole-v1", algorithm="auto", total_steps=128, acceptance_share=0, out="discrete")
 
 
 @pytest.mark.extended
@@ -176,7 +177,7 @@ def test_sac_goes_on_from_a_failing_model_on_all_ranks_and_the_run_stays_usable(
     program = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import test_auto; test_auto.hand_over()"
     done = one_mpi.run(2, "-c", program, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count("auto: SAC goes on after") == 1 and "set aside" not in done.stdout
+    assert done.stdout.count("auto: SAC goes on after") == 2 and "set aside" not in done.stdout
     assert "refilled from 1,500 stored transitions" in done.stdout
     assert "the spaces rule out model-based and sac" in done.stdout
     assert saved_config(tmp_path / "discrete").learner.algorithm == "ppo"
@@ -186,6 +187,12 @@ def test_sac_goes_on_from_a_failing_model_on_all_ranks_and_the_run_stays_usable(
     assert (before.learner.algorithm, after.learner.algorithm) == ("model-based", "sac")
     assert after.environment == before.environment
     assert (after.policy.hidden, after.policy.activation, after.learner.replay_ratio) == ((8,), "relu", 0.1)
+
+    # Without --disturb, the same observation gives the same action whatever came before it.
+    for folder, has_memory in ((run, True), (tmp_path / "plain", False)):
+        policy = gala_mpi.load_policy(folder)
+        first, _, again = (policy.predict(np.float32([value]))[0].item() for value in (0.5, -0.5, 0.5))
+        assert (first != again) == has_memory
 
     # The second has SAC's settings, but only the policy of the model-based learner.
     for folder in (run, tmp_path / "stopped"):
