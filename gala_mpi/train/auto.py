@@ -14,7 +14,7 @@ from gala_mpi.control.policy_view import policy_spaces
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.settings import TrainConfig
-from gala_mpi.settings.algorithms import AUTO, MODEL_BASED, PPO, SAC, foreign_settings
+from gala_mpi.settings.algorithms import AUTO, MODEL_BASED, PPO, SAC, foreign_settings, spec_for
 from gala_mpi.settings.config import FLAG
 from gala_mpi.settings.environment import named_environment
 from gala_mpi.settings.resolve import with_file
@@ -146,13 +146,21 @@ def _choose(flags: Mapping[str, Any], size: int, *, dry: bool, unsuited: Collect
     resolution = read_settings({**flags, **chosen}, size, dry=dry)
     resolution.flags = flags
     resolution.candidates = candidates
-    hands_over = name == MODEL_BASED and (SAC in candidates or resolution.settings.values["hands_over"])
+    hands_over = name == MODEL_BASED and _suits_sac(resolution.settings.config)
     resolution.settings.assign(chosen | {"hands_over": hands_over}, SOURCE)
 
     total = format_count(resolution.settings.values["total_steps"], "step")
     onward = "; SAC goes on if the model fails" if hands_over else ""
     resolution.notes.append(f"auto: {name} for {total}, because {'; '.join(reasons)}{onward}")
     return resolution
+
+
+def _suits_sac(config: TrainConfig) -> bool:
+    try:
+        spec_for(SAC).check(config)
+    except ConfigError:
+        return False
+    return True
 
 
 def _order_for_budget(steps: int | None, ranks: int) -> tuple[tuple[str, ...], str]:

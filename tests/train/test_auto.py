@@ -45,6 +45,7 @@ def chosen(**given):
         ({"tau": 0.1, "total_steps": 10**6}, "sac", "ppo has no --tau"),
         ({"replay_ratio": 1.0, "total_steps": 10**6}, "sac", "ppo has no --replay-ratio"),
         ({"hidden": (2,)}, "model-based", "the settings rule out sac"),
+        ({"margins": 0.0, "total_steps": 10**6}, "model-based", "SAC goes on"),
         ({"core": "gru"}, "ppo", "the settings rule out sac"),
         ({"preset": "sac"}, "sac", "the preset"),
         ({"base": load_preset("ppo")}, "ppo", "the config"),
