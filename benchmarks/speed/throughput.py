@@ -1,322 +1,244 @@
-"""Agent steps a second of training, all cores together, beside other programs and the machine's limit.
+"""Steps per CPU second on one core, in pairs of runs beside another program that does the same work.
 
-    pip install -c constraints.txt -e '.[minatar,peers]'
-    python benchmarks/speed/throughput.py --out throughput.json
-    python benchmarks/speed/throughput.py --algorithm ppo --games ALE/Pong-v5 MinAtar/Breakout-v1
-    python benchmarks/speed/throughput.py --games ALE/Pong-v5 --peers stable-baselines3 plain-torch
+    pip install -c constraints.txt -e '.[peers]' sb3-contrib
+    python benchmarks/speed/throughput.py --task FOLDER/task.toml --out benchmarks/results/throughput.json
+    python benchmarks/speed/throughput.py --rows lstm share
 
-For each game, in turn (A B A B): gala-mpi with one rank a core, and each peer with all cores and its own environment,
-of the same game, with as many simulators in all, the same network, the same rollout length, epochs and minibatches, and
-the same optimiser. Each run's first seconds are left out. The peers' programs are in peers/.
-
-Before each game's runs the limit is measured, on all cores at once: the emulator alone, at random actions, and the peak
-of torch's matrix product, in the precision of the run. With them a step takes at least
-
-    1 / (steps a second of the emulator) + (floating-point operations of a step) / (peak)
-
-on a core; a step's operations are those of its forward and backward passes and of its share of the bootstrap value, as
-torch counts them. What both would do at the same time is not taken off: one core does one thing at a time.
-`--precisions float32 bfloat16` runs both, which is of use where the processor has products of bfloat16.
+The two sides of a row take turns in one process (A B A B), and each run's warm-up is left out. A peer gets the
+simulators, network, rollout, epochs and minibatches that gala-mpi has chosen. FOLDER is a copy of examples/water_heater
+in which the FMU has been built.
 """
 
 from __future__ import annotations
 
 import argparse
-import collections
-import contextlib
 import json
-import operator
 import os
-import shlex
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
-import threading
-import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import h5py
 from harness.host import launcher, machine
-from peers.protocol import UPDATED
+from peers.protocol import Meter
 
-ROOT = Path(__file__).resolve().parents[2]
-GAMES = ("ALE/Pong-v5", "ALE/Breakout-v5", "ALE/SpaceInvaders-v5")
-ATARI = "ALE/"
-# Of a run, at its beginning: workers start, memory and caches fill.
-WARM_UP_S = 5.0
-# A run may take so much longer than it trains.
-START_S = 300
+import gala_mpi
+from gala_mpi.settings import TrainConfig
+
+LONGEST_S = 4 * 3600
+# What a rank has by default when it is alone, and when it is one of 32.
+LONE: dict[str, Any] = {"simulators": 16, "rollout_steps": 128, "exchange": "none"}
+SHARE: dict[str, Any] = {"simulators": 1, "rollout_steps": 64}
+Settings = dict[str, Any]
+Side = Callable[[Meter], object]
+
+
+class _Metered(gala_mpi.Callback):
+    def __init__(self, meter: Meter) -> None:
+        self._meter = meter
+
+    def on_start(self, state: gala_mpi.TrainingState) -> None:
+        self._meter.note(0)
+
+    def on_update(self, state: gala_mpi.TrainingState) -> None:
+        from mpi4py import MPI
+
+        if not self._meter.note(state.agent_steps) and MPI.COMM_WORLD.rank == 0:
+            state.stop("it has been measured")
+
+
+class Runs:
+    """Makes runs with the same `settings`, in new folders under `folder`. All ranks must call it alike."""
+
+    def __init__(self, folder: Path, settings: Settings) -> None:
+        self._folder = folder
+        self._settings = settings
+        self._count = 0
+
+    @property
+    def latest(self) -> Path:
+        """The folder of the latest run."""
+        return self._folder / str(self._count)
+
+    @property
+    def config(self) -> TrainConfig:
+        """The settings that the latest run has chosen."""
+        return gala_mpi.load_preset(str(self.latest / "config.toml"))
+
+    def train(self, meter: Meter, **settings: Any) -> None:
+        """Train until the meter of rank 0 has enough. Collective."""
+        self._count += 1
+        gala_mpi.train(out=self.latest, device="cpu", callbacks=[_Metered(meter)], **self._settings, **settings)
+
+
+def beside_stable_baselines(runs: Runs) -> tuple[Side, Side]:
+    """Pair training with that of stable-baselines3, or of sb3-contrib for a core."""
+    from peers import stable_baselines
+
+    return runs.train, lambda meter: stable_baselines.train(runs.config, meter)
+
+
+def beside_plain_torch(runs: Runs) -> tuple[Side, Side]:
+    """Pair A2C on Atari with a plain loop."""
+    from peers import plain_a2c
+
+    return runs.train, lambda meter: plain_a2c.train(runs.config, meter)
+
+
+def beside_lone_rank(runs: Runs) -> tuple[Side, Side]:
+    """Pair a gossiping rank that has its share of a large job with one that has the whole batch."""
+    return partial(runs.train, **SHARE), partial(runs.train, **LONE)
+
+
+def predicting(runs: Runs) -> tuple[Side, Side]:
+    """Pair `predict` on one observation with that of stable-baselines3."""
+    from peers import stable_baselines
+
+    from gala_mpi.envs.making import make_one
+
+    runs.train(Meter(0))
+    observation = make_one(runs.config.environment).reset(seed=0)[0]
+    ours = partial(gala_mpi.load_policy(runs.latest).predict, observation)
+    theirs = partial(stable_baselines.make_model(runs.config).predict, observation, deterministic=True)
+    return lambda meter: meter.repeat(ours), lambda meter: meter.repeat(theirs)
+
+
+def evaluating(episodes: int, runs: Runs) -> tuple[Side, Side]:
+    """Pair whole calls of `evaluate` with as many steps of the environment alone, at a constant action."""
+    from workloads import Vector
+
+    runs.train(Meter(0))
+    ours = partial(gala_mpi.evaluate, gala_mpi.load_policy(runs.latest), env=Vector, episodes=episodes)
+    env = Vector()
+    action = env.action_space.sample()
+
+    def run_bare_episode() -> None:
+        env.reset()
+        for _ in range(env.episode_steps):
+            env.step(action)
+
+    steps = env.episode_steps
+    return lambda meter: meter.repeat(ours, episodes * steps), lambda meter: meter.repeat(run_bare_episode, steps)
 
 
 @dataclass(frozen=True)
-class Algorithm:
-    """What both programs do with a rollout of so many steps. A2C takes one step with all of it."""
+class Row:
+    """A comparison: its `title`, the `other` side's name, the settings of gala-mpi, and what makes the two sides."""
 
-    rollout: int
-    epochs: int
-    minibatches: int
-    ours: str
+    title: str
+    settings: Settings = field(default_factory=dict)
+    other: str = "stable-baselines3"
+    pair: Callable[[Runs], tuple[Side, Side]] = beside_stable_baselines
+    ranks: int = 1
 
 
-ALGORITHMS = {
-    "a2c": Algorithm(5, 1, 1, "--preset gala-atari"),
-    "ppo": Algorithm(128, 4, 4, "--preset atari-ppo"),
+VECTOR: Settings = {"env": "workloads:Vector"}
+CUSTOM: Settings = VECTOR | {"network": "workloads:network"}
+IMAGE: Settings = {"env": "workloads:Drawn", "network": "nature-cnn", "batch_steps": 512}
+PONG: Settings = {"env": "ALE/Pong-v5", "preset": "gala-atari"}
+ROWS = {
+    "vector": Row("PPO, 16 inputs", VECTOR),
+    "dict": Row("PPO, a `Dict` of four parts", {"env": "workloads:Parts"}),
+    "task": Row("PPO, the water heater's FMU"),
+    "wide": Row("PPO, 2,000 inputs", {"env": "workloads:Wide"}),
+    "custom": Row("PPO, a custom `--network`", CUSTOM),
+    "lstm": Row("PPO, `--core lstm`", VECTOR | {"core": "lstm"}, "sb3-contrib"),
+    "drawn": Row("PPO, a drawn image of 64 x 64", IMAGE),
+    "noisy": Row("PPO, that image with noise in every pixel", IMAGE | {"env": "workloads:Noisy"}),
+    "pong": Row("A2C, Pong", PONG),
+    "pong-plain": Row("A2C, Pong", PONG, "a plain PyTorch loop", beside_plain_torch),
+    "pong-ppo": Row("PPO, Pong", PONG | {"preset": "atari-ppo", "rollout_steps": 32}),
+    "share": Row("PPO, 16 inputs, a rank's share of 32", VECTOR, "a lone rank", beside_lone_rank, 2),
+    "share-custom": Row("PPO, a custom network, a rank's share of 32", CUSTOM, "a lone rank", beside_lone_rank, 2),
+    "predict": Row("`predict`, 16 inputs", VECTOR, pair=predicting),
+    "predict-image": Row("`predict`, an image", IMAGE, pair=predicting),
+    "evaluate": Row("`evaluate`, 30 episodes", VECTOR, "the environment alone", partial(evaluating, 30)),
+    "evaluate-long": Row("`evaluate`, 500 episodes", VECTOR, "the environment alone", partial(evaluating, 500)),
 }
 
 
-@dataclass(frozen=True)
-class Peer:
-    """A program of peers/, and the values of options that it is restricted to."""
-
-    program: str
-    only: tuple[tuple[str, str], ...] = ()
-    atari_only: bool = True
-
-
-PEERS = {
-    "stable-baselines3": Peer("stable_baselines.py", atari_only=False),
-    "plain-torch": Peer("plain_a2c.py", only=(("algorithm", "a2c"),)),
-}
-
-
-def speed(times: list[float], steps: list[int]) -> float:
-    """Steps a second after the warm-up; `times` are seconds since the run began."""
-    inside = [index for index, seconds in enumerate(times) if seconds > WARM_UP_S]
-    if len(inside) < 2:
-        sys.exit(f"--seconds: is too short for two updates after the first {WARM_UP_S:g} s; expected more")
-    first, last = inside[0], inside[-1]
-    return (steps[last] - steps[first]) / (times[last] - times[first])
-
-
-def ours(game: str, precision: str, args: argparse.Namespace) -> float:
-    """One run of gala-mpi."""
-    algorithm = ALGORITHMS[args.algorithm]
-    with tempfile.TemporaryDirectory() as scratch:
-        folder = Path(scratch) / "run"
-        command = [launcher(), "-n", str(args.ranks), sys.executable, "-m", "gala_mpi", "train", "--env", game]
-        command += ["--simulators", str(args.simulators), "--device", "cpu", "--precision", precision]
-        command += [*algorithm.ours.split(), "--rollout-steps", str(algorithm.rollout), "--network", args.network]
-        command += ["--total-steps", "1_000_000_000"]
-        command += ["--time-limit-s", str(args.seconds), "--record-every", "1", "--out", str(folder)]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=args.seconds + START_S)
-        total = 0.0
-        for rank in range(args.ranks):
-            with h5py.File(folder / f"rank-{rank:05d}.h5", "r") as file:
-                # The end of the time may have cut the last update short.
-                rows = file["updates"][:-1]
-            total += speed(rows["time_s"].tolist(), rows["agent_steps"].tolist())
-        return total
-
-
-def theirs(name: str, game: str, args: argparse.Namespace) -> float:
-    """One run of a peer, in processes of its own. It ends with the first update that comes after the run's time."""
-    algorithm, simulators = ALGORITHMS[args.algorithm], args.ranks * args.simulators
-    command = [sys.executable, str(ROOT / "benchmarks" / "speed" / "peers" / PEERS[name].program), f"--game={game}"]
-    command += [f"--simulators={simulators}", f"--network={args.network}", f"--algorithm={args.algorithm}"]
-    command += [f"--{setting}={getattr(algorithm, setting)}" for setting in ("rollout", "epochs", "minibatches")]
-    command += ["--processes"] * args.peer_processes
-    times = updates_of(command, args.seconds)
-    return speed(times, [update * simulators * algorithm.rollout for update in range(len(times))])
-
-
-def updates_of(command: list[str], seconds: float) -> list[float]:
-    """When each update of a program ends, in seconds since the first one; the program is ended after `seconds`."""
-    times, said = [], collections.deque(maxlen=30)
-    how = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    how["env"] = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    # Peers write logs where they stand, and start processes of their own.
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        subprocess.Popen(command, cwd=scratch, start_new_session=True, **how) as process,
-    ):
-        deadline = threading.Timer(seconds + START_S, os.killpg, (process.pid, signal.SIGKILL))
-        deadline.start()
-        try:
-            for line in process.stdout:
-                said.append(line)
-                if line.startswith(UPDATED):
-                    times.append(time.perf_counter())
-                    if times[-1] - times[0] > seconds:
-                        return [one - times[0] for one in times]
-        finally:
-            deadline.cancel()
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-    sys.exit(f"{''.join(said)}{shlex.join(command)}: ended or hung after {len(times)} updates")
-
-
-def run_emulator(game: str, simulators: int, seconds: float) -> float:
-    """Steps a second of this core's simulators at random actions."""
-    import numpy as np
-
-    from gala_mpi.envs.making import make_simulators
-    from gala_mpi.settings import EnvironmentConfig
-
-    made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
-    rng, steps = np.random.default_rng(0), 0
-    made.reset(0)
-    begin = time.perf_counter()
-    while time.perf_counter() - begin < seconds:
-        made.step(rng.integers(made.actions.choices, size=(simulators, 1)))
-        steps += simulators
-    return steps / (time.perf_counter() - begin)
-
-
-def run_product(precision: str, seconds: float) -> float:
-    """Floating-point operations a second of torch's matrix product on this core."""
+def measure(args: argparse.Namespace) -> None:
+    """Take the pairs of all rows in this process, and have rank 0 write each row's to a file. Collective."""
     import torch
+    from mpi4py import MPI
 
-    torch.set_num_threads(1)
-    side = 1024
-    a, b, out = torch.rand(3, side, side).to(getattr(torch, precision))
-    torch.mm(a, b, out=out)
-    products, begin = 0, time.perf_counter()
-    while time.perf_counter() - begin < seconds:
-        torch.mm(a, b, out=out)
-        products += 1
-    return 2 * side**3 * products / (time.perf_counter() - begin)
-
-
-def operations(game: str, algorithm: Algorithm, network: str) -> float:
-    """Floating-point operations of a step in training."""
-    import torch
-    from torch.utils.flop_counter import FlopCounterMode
-
-    from gala_mpi.envs.making import make_simulators
-    from gala_mpi.learning.policies.networks import make_policy
-    from gala_mpi.settings import EnvironmentConfig, PolicyConfig
-
-    made = make_simulators(EnvironmentConfig(env=game, simulators=1), 1)
-    policy = make_policy(PolicyConfig(network=network), made.observations, made.actions, torch.Generator())
-    frames = torch.as_tensor(made.reset(0))
-    with FlopCounterMode(display=False) as forward, torch.no_grad():
-        policy(frames)
-    with FlopCounterMode(display=False) as both:
-        logits, values = policy(frames)
-        (logits.sum() + values.sum()).backward()
-    # An update by one pass over the rollout has kept what the rollout's own passes computed.
-    again = forward.get_total_flops() if algorithm.epochs > 1 else 0
-    return algorithm.epochs * both.get_total_flops() + again + forward.get_total_flops() / algorithm.rollout
-
-
-def on_all_cores(*worker: str) -> list[float]:
-    """What a worker of this program measures on each core, all at the same time."""
+    rank = MPI.COMM_WORLD.rank
     cores = sorted(os.sched_getaffinity(0))
-    started = [
-        subprocess.Popen(
-            ["taskset", "-c", str(core), sys.executable, __file__, *worker], stdout=subprocess.PIPE, text=True
-        )
-        for core in cores
-    ]
-    found = []
-    for process in started:
-        said, _ = process.communicate(timeout=300)
-        if process.returncode:
-            sys.exit(f"{' '.join(worker)} ended with exit code {process.returncode}")
-        found.append(float(said.splitlines()[-1]))
-    return found
+    # With one core a rank starts no workers, whose time would not be counted.
+    os.sched_setaffinity(0, [cores[rank % len(cores)]])
+    task = str(args.task.absolute())
+    # A peer's simulators write their files where they stand.
+    os.chdir(args.folder)
+    for name in args.rows:
+        torch.set_num_threads(1)
+        row = ROWS[name]
+        sides = row.pair(Runs(args.folder / name, row.settings or {"env": task, "algorithm": "ppo"}))
+        pairs = []
+        for _ in range(args.pairs):
+            meters = [Meter(args.seconds) for _ in sides]
+            for side, meter in zip(sides, meters, strict=True):
+                side(meter)
+            pairs.append(meters)
+        if rank == 0:
+            rates = [{"ours": round(ours.rate, 1), "other": round(other.rate, 1)} for ours, other in pairs]
+            (args.folder / f"{name}.json").write_text(json.dumps(rates))
 
 
-def limit(game: str, args: argparse.Namespace) -> dict[str, Any]:
-    """The roofline of this machine for one game, with dense products: sparse convolutions may exceed it."""
-    emulator = on_all_cores("--emulator", game, "--simulators", str(args.simulators))
-    products = {precision: on_all_cores("--product", precision) for precision in args.precisions}
-    work = operations(game, ALGORITHMS[args.algorithm], args.network)
-    steps = {
-        precision: sum(1 / (1 / alone + work / peak) for alone, peak in zip(emulator, product, strict=True))
-        for precision, product in products.items()
-    }
-    return {
-        "emulator_steps_per_s": emulator,
-        "product_flop_per_s": products,
-        "flop_per_step": work,
-        "steps_per_s": steps,
-    }
+def launch(names: list[str], ranks: int, args: argparse.Namespace) -> dict[str, Any]:
+    """Measure some rows in one job, and return their results. Exits if the job fails."""
+    with tempfile.TemporaryDirectory() as folder:
+        command = [launcher(), "-n", str(ranks), sys.executable, __file__, "--folder", folder, "--rows", *names]
+        command += [f"--pairs={args.pairs}", f"--seconds={args.seconds}", f"--task={args.task}"]
+        job = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, timeout=LONGEST_S)
+        if job.returncode:
+            sys.exit(job.stderr)
+        about = {"machine": machine(), "seconds": args.seconds}
+        return {name: about | {"pairs": json.loads(Path(folder, f"{name}.json").read_text())} for name in names}
 
 
-def measure(game: str, args: argparse.Namespace) -> dict[str, Any]:
-    """All figures of one game; prints them. Ratios are by precision and peer, of runs of the same turn."""
-    roof = limit(game, args)
-    mine: dict[str, list[float]] = {precision: [] for precision in args.precisions}
-    others: dict[str, list[float]] = {name: [] for name in args.peers}
-    for _ in range(args.repeats):
-        for precision, speeds in mine.items():
-            speeds.append(ours(game, precision, args))
-        for name, speeds in others.items():
-            speeds.append(theirs(name, game, args))
-    print(game, flush=True)
-    ratios, shares = {}, {}
-    for precision, speeds in mine.items():
-        highest = roof["steps_per_s"][precision]
-        shares[precision] = [own / highest for own in speeds]
-        print(
-            f"  gala-mpi, {precision}: {statistics.median(speeds):,.0f} steps/s, "
-            f"{statistics.median(shares[precision]):.2f} of the limit of {highest:,.0f}"
-        )
-        ratios[precision] = {name: [*map(operator.truediv, speeds, other)] for name, other in others.items()}
-        for name, ratio in ratios[precision].items():
-            print(
-                f"    {statistics.median(ratio):.2f} ({min(ratio):.2f} to {max(ratio):.2f}) times {name}, which makes "
-                f"{statistics.median(others[name]):,.0f} steps/s",
-                flush=True,
-            )
-    speeds_of_all = {**{f"gala-mpi, {name}": speeds for name, speeds in mine.items()}, **others}
-    return {"limit": roof, "steps_per_s": speeds_of_all, "ratio": ratios, "share_of_limit": shares}
-
-
-def objections(args: argparse.Namespace) -> Iterator[str]:
-    """Why the command line cannot be used."""
-    if args.seconds < 2 * WARM_UP_S:
-        yield f"--seconds: {args.seconds:g} is too short; at least {2 * WARM_UP_S:g}"
-    other_games = [game for game in args.games if not game.startswith(ATARI)]
-    if other_games and args.network != "auto":
-        yield f"--network: {args.network} cannot be used for {other_games[0]}; expected auto"
-    for name in args.peers:
-        peer = PEERS[name]
-        for option, value in peer.only:
-            if getattr(args, option) != value:
-                yield f"--{option}: {getattr(args, option)} cannot be used with {name}; expected {value}"
-        if other_games and peer.atari_only:
-            yield f"--games: {other_games[0]} cannot be used with {name}; expected Atari games"
+def table(results: dict[str, Any]) -> str:
+    """Tabulate the median of gala-mpi's speed, and the median and range of its ratios to the other side's."""
+    lines = [["Work", "Steps per CPU second", "Compared with", "Ratio (range)"], ["---"] * 4]
+    for name in filter(results.__contains__, ROWS):
+        pairs = results[name]["pairs"]
+        speed = statistics.median(pair["ours"] for pair in pairs)
+        ratios = [pair["ours"] / pair["other"] for pair in pairs]
+        ratio = f"**{statistics.median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})"
+        lines.append([ROWS[name].title, f"{speed:,.0f}", ROWS[name].other, ratio])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def main() -> None:
-    """The command line."""
+    """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--games", nargs="+", default=list(GAMES), help="of Atari or MinAtar")
-    parser.add_argument("--algorithm", choices=ALGORITHMS, default="a2c")
-    parser.add_argument("--peers", nargs="+", choices=PEERS, default=["stable-baselines3"])
-    parser.add_argument("--network", choices=("auto", "gala-cnn", "nature-cnn"), default="auto")
-    parser.add_argument("--ranks", type=int, default=len(os.sched_getaffinity(0)), help="one a core is the default")
-    parser.add_argument("--simulators", type=int, default=16, help="of a rank")
-    parser.add_argument("--precisions", nargs="+", choices=("float32", "bfloat16"), default=["float32"])
-    parser.add_argument("--seconds", type=float, default=40, help="length of a run")
-    parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument(
-        "--peer-processes", type=int, choices=(0, 1), default=0, help="1: SubprocVecEnv in place of DummyVecEnv"
-    )
-    parser.add_argument("--out", type=Path, help="write the raw figures to this JSON file")
-    for worker in ("--emulator", "--product"):
-        parser.add_argument(worker, help=argparse.SUPPRESS)
+    parser.add_argument("--rows", nargs="+", choices=ROWS, help="by default all, and `task` only with --task")
+    parser.add_argument("--task", type=Path, help="the water heater's task file")
+    parser.add_argument("--pairs", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=1.0, help="the least CPU time that a run is measured for")
+    parser.add_argument("--out", type=Path, help="JSON file; results of other rows in it are kept")
+    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.emulator:
-        print(run_emulator(args.emulator, args.simulators, 5))
-    elif args.product:
-        print(run_product(args.product, 5))
-    else:
-        for objection in objections(args):
-            parser.error(objection)
-        results = {game: measure(game, args) for game in args.games}
+    if args.folder:
+        measure(args)
+        return
+    rows = args.rows or [name for name in ROWS if args.task or name != "task"]
+    if "task" in rows and not args.task:
+        parser.error("the row `task` needs --task")
+    if args.pairs < 1:
+        parser.error("--pairs must be at least 1")
+    results = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    for ranks in sorted({ROWS[name].ranks for name in rows}):
+        results |= launch([name for name in rows if ROWS[name].ranks == ranks], ranks, args)
         if args.out:
-            settings = {**vars(args), "out": None, "machine": machine()}
-            args.out.write_text(json.dumps({"settings": settings, "results": results}, indent=1) + "\n")
+            args.out.write_text(json.dumps(results, indent=1) + "\n")
+    print(table(results))
 
 
 if __name__ == "__main__":

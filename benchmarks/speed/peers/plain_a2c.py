@@ -1,21 +1,18 @@
 """A2C in plain torch on ALE's own vector of emulators: what a good engineer would write in a day.
 
-    python benchmarks/speed/peers/plain_a2c.py --game ALE/Pong-v5 --simulators 32 --rollout 5 --network gala-cnn
-
-One process uses all cores. Convolutions have their channels last. The rollout keeps its graph, so the loss needs no
-second forward pass. The program prints a line after each update, and runs until it is ended.
+Convolutions have their channels last. The rollout keeps its graph, so the loss needs no second forward pass.
 """
 
 from __future__ import annotations
-
-import os
 
 import ale_py
 import gymnasium
 import torch
 from gymnasium.vector import AutoresetMode
-from protocol import arguments, updated
+from peers.protocol import Meter
 from torch import nn
+
+from gala_mpi.settings import TrainConfig
 
 GAMMA, VALUE_WEIGHT, ENTROPY_WEIGHT, GREATEST_NORM = 0.99, 0.5, 0.01, 0.5
 LAST_CHANNELS = {"auto": 32, "gala-cnn": 32, "nature-cnn": 64}
@@ -28,14 +25,14 @@ def network(channels: int, actions: int) -> nn.Module:
     return nn.Sequential(*layers, nn.Linear(512, actions + 1)).to(memory_format=torch.channels_last)
 
 
-def main() -> None:
-    """Train."""
-    args, cores = arguments(__doc__), len(os.sched_getaffinity(0))
-    torch.set_num_threads(cores)
+def train(config: TrainConfig, meter: Meter) -> None:
+    """Train with the game, network and batch of a run of gala-mpi, until the meter has enough."""
+    count = config.environment.simulators
+    rollout = config.learner.rollout_steps
     gymnasium.register_envs(ale_py)
-    game = gymnasium.spec(args.game).kwargs["game"]
-    env = ale_py.AtariVectorEnv(game, args.simulators, num_threads=cores, autoreset_mode=AutoresetMode.SAME_STEP)
-    model = network(LAST_CHANNELS[args.network], int(env.single_action_space.n))
+    game = gymnasium.spec(config.environment.env).kwargs["game"]
+    env = ale_py.AtariVectorEnv(game, count, num_threads=1, autoreset_mode=AutoresetMode.SAME_STEP)
+    model = network(LAST_CHANNELS[config.policy.network], int(env.single_action_space.n))
     optimiser = torch.optim.RMSprop(model.parameters(), lr=7e-4, alpha=0.99, eps=1e-5, foreach=True)
 
     def judge(frames: object) -> tuple[torch.Tensor, torch.Tensor]:
@@ -43,9 +40,10 @@ def main() -> None:
         return outputs[:, :-1], outputs[:, -1]
 
     frames, _ = env.reset()
-    while True:
+    agent_steps = 0
+    while meter.note(agent_steps):
         steps = []
-        for _ in range(args.rollout):
+        for _ in range(rollout):
             logits, values = judge(frames)
             policy = torch.distributions.Categorical(logits=logits, validate_args=False)
             actions = policy.sample()
@@ -60,11 +58,7 @@ def main() -> None:
             errors = returns - values
             loss += (VALUE_WEIGHT * errors.square() - errors.detach() * log_probs - ENTROPY_WEIGHT * entropies).mean()
         optimiser.zero_grad()
-        (loss / args.rollout).backward()
+        (loss / rollout).backward()
         nn.utils.clip_grad_norm_(model.parameters(), GREATEST_NORM)
         optimiser.step()
-        updated()
-
-
-if __name__ == "__main__":
-    main()
+        agent_steps += count * rollout

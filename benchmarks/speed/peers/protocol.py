@@ -1,27 +1,50 @@
-"""What ../throughput.py and the programs of this folder tell each other. Any environment can import it."""
+"""What ../throughput.py asks of the learners that it times."""
 
 from __future__ import annotations
 
-import argparse
+import time
+from collections.abc import Callable
 
-# The line after each update begins so.
-UPDATED = "SPS"
-
-
-def arguments(about: str | None) -> argparse.Namespace:
-    """What a peer is to train, and how."""
-    parser = argparse.ArgumentParser(description=about, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--game", required=True, help="Gymnasium id")
-    parser.add_argument("--simulators", type=int, required=True, help="in all")
-    parser.add_argument("--rollout", type=int, required=True, help="steps of each simulator between two updates")
-    parser.add_argument("--network", required=True, help="as `gala-mpi train` names it")
-    parser.add_argument("--algorithm", choices=("a2c", "ppo"), default="a2c")
-    parser.add_argument("--epochs", type=int, default=1)
-    parser.add_argument("--minibatches", type=int, default=1)
-    parser.add_argument("--processes", action="store_true", help="stable-baselines3: each simulator gets a process")
-    return parser.parse_args()
+# The first steps of a run choose kernels, and fill memory and caches.
+WARM_UP_S = 0.3
 
 
-def updated() -> None:
-    """Tell that an update has ended."""
-    print(UPDATED, flush=True)
+class Meter:
+    """Measures steps per CPU second over at least `seconds`, after a warm-up, by the `clock`."""
+
+    def __init__(self, seconds: float, clock: Callable[[], float] = time.process_time) -> None:
+        self._seconds = seconds
+        self._clock = clock
+        self._began_s: float | None = None
+        self._marks: list[tuple[float, int]] = []
+
+    def note(self, steps: int) -> bool:
+        """Note the steps so far, at the same point of each update, and return whether to continue.
+
+        The first call, without steps, begins the warm-up. It lasts for at least one update.
+        """
+        now_s = self._clock()
+        if self._began_s is None:
+            self._began_s = now_s
+        elif now_s - self._began_s >= WARM_UP_S and not self._has_enough:
+            self._marks.append((now_s, steps))
+        return not self._has_enough
+
+    @property
+    def _has_enough(self) -> bool:
+        return len(self._marks) > 1 and self._marks[-1][0] - self._marks[0][0] >= self._seconds
+
+    @property
+    def rate(self) -> float:
+        """Steps per CPU second. Raises RuntimeError if the work has ended too early."""
+        if not self._has_enough:
+            raise RuntimeError("the work has ended before it was measured")
+        (first_s, first), (last_s, last) = self._marks[0], self._marks[-1]
+        return (last - first) / (last_s - first_s)
+
+    def repeat(self, work: Callable[[], object], steps: int = 1) -> None:
+        """Measure a function, of which each call takes `steps`."""
+        done = 0
+        while self.note(done):
+            work()
+            done += steps

@@ -1,95 +1,97 @@
-"""stable-baselines3's A2C or PPO, in one process with all cores, on its own vector of simulators.
-
-Its features extractor is this project's network. It prints a line after each update, and runs until it is ended.
-"""
+"""stable-baselines3 and sb3-contrib with the networks, batch, epochs and minibatches of a run of gala-mpi."""
 
 from __future__ import annotations
 
-import os
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-import ale_py  # noqa: F401  Simulators in processes of their own import this file, and so know the games.
 import gymnasium
 import numpy as np
 import torch
-from protocol import arguments, updated
+from peers.protocol import Meter
 from stable_baselines3 import A2C, PPO
+from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.env_util import make_vec_env
 from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
-from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecEnv
+from stable_baselines3.common.vec_env import VecEnv
 
 from gala_mpi.envs.making import check_environment, make_one
-from gala_mpi.learning.policies.bodies import convolutions, fitting
-from gala_mpi.settings import EnvironmentConfig
+from gala_mpi.envs.spaces import Actions, Observations
+from gala_mpi.learning.policies.networks import make_policy
+from gala_mpi.settings import PolicyConfig, TrainConfig
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "learning"))
 from zoo import atari_simulators
 
 
 class Body(BaseFeaturesExtractor):
-    """The body of gala-mpi's policy; stable-baselines3 scales the frames and adds its heads."""
+    """The body of gala-mpi's policy. stable-baselines3 scales images, and adds its core and heads."""
 
-    def __init__(self, space: gymnasium.spaces.Box, network: str) -> None:
-        name = fitting(space.shape) if network == "auto" else network
-        layers, width = convolutions(name, space.shape, torch.Generator())
-        super().__init__(space, features_dim=width)
-        self.body = torch.nn.Sequential(*layers)
+    def __init__(self, space: gymnasium.spaces.Box, config: PolicyConfig) -> None:
+        body = make_policy(
+            config, Observations.of(space), Actions.of(gymnasium.spaces.Discrete(2)), torch.Generator()
+        ).body
+        super().__init__(space, features_dim=body(torch.zeros(1, *space.shape)).shape[1])
+        self.body = body
         # In the memory format that stable-baselines3 works with.
-        for parameter in self.body.parameters():
+        for parameter in body.parameters():
             parameter.data = parameter.data.contiguous()
 
     def forward(self, observations: torch.Tensor) -> torch.Tensor:
-        """Features (N, width)."""
-        return self.body(observations)
+        """Return the features (N, width)."""
+        features: torch.Tensor = self.body(observations)
+        return features
 
 
-class Watch(BaseCallback):
-    """Tells of each update, at the end of its rollout."""
+class _Metered(BaseCallback):
+    def __init__(self, meter: Meter) -> None:
+        super().__init__()
+        self._meter = meter
+        self._continues = True
 
-    def _on_rollout_end(self) -> None:
-        updated()
+    def _on_rollout_start(self) -> None:
+        self._continues = self._meter.note(self.model.num_timesteps)
 
     def _on_step(self) -> bool:
-        return True
+        return self._continues
 
 
-def simulators(game: str, count: int, processes: bool) -> VecEnv:
-    """stable-baselines3's own vector of a game's simulators; `processes`: whether each gets its own."""
-    how = {
-        "vec_env_cls": SubprocVecEnv if processes else DummyVecEnv,
-        "vec_env_kwargs": {"start_method": "forkserver"} if processes else {},
-    }
-    if game.startswith("ALE/"):
-        return atari_simulators(game, count, **how)
-    check_environment(EnvironmentConfig(env=game))
-    return make_vec_env(partial(channels_first, game), count, **how)
+def _make_simulators(config: TrainConfig) -> VecEnv:
+    environment = config.environment
+    if environment.env.startswith("ALE/"):
+        games: VecEnv = atari_simulators(environment.env, environment.simulators)
+        return games
+    check_environment(environment)
+    make: Any = partial(make_one, environment)
+    return make_vec_env(make, environment.simulators)
 
 
-def channels_first(game: str) -> gymnasium.Env:
-    """A simulator of MinAtar whose planes are numbers, and lie as torch's convolutions want them."""
-    env = make_one(EnvironmentConfig(env=game))
-    height, width, channels = env.observation_space.shape
-    space = gymnasium.spaces.Box(0, 1, (channels, height, width), np.float32)
-    return gymnasium.wrappers.TransformObservation(env, lambda o: o.transpose(2, 0, 1).astype(np.float32), space)
+def make_model(config: TrainConfig) -> BaseAlgorithm:
+    """Make the model that does the work of a run with these settings."""
+    learner = config.learner
+    policy = config.policy
+    env = _make_simulators(config)
+    space = env.observation_space
+    name = "MultiInputPolicy" if isinstance(space, gymnasium.spaces.Dict) else "MlpPolicy"
+    network: dict[str, Any] = {"net_arch": list(policy.hidden)}
+    if space.dtype == np.uint8 or ":" in policy.network or policy.core != "none":
+        network = {"net_arch": [], "features_extractor_class": Body, "features_extractor_kwargs": {"config": policy}}
+    options: dict[str, Any] = {"n_steps": learner.rollout_steps, "device": "cpu", "policy_kwargs": network}
+    if learner.algorithm == "a2c":
+        return A2C(name, env, **options)
+    options |= {"n_epochs": learner.epochs, "batch_size": env.num_envs * learner.rollout_steps // learner.minibatches}
+    if policy.core == "none":
+        return PPO(name, env, **options)
+    from sb3_contrib import RecurrentPPO
+
+    network |= {"lstm_hidden_size": policy.core_size, "shared_lstm": True, "enable_critic_lstm": False}
+    recurrent: BaseAlgorithm = RecurrentPPO("MlpLstmPolicy", env, **options)
+    return recurrent
 
 
-def main() -> None:
-    """Train."""
-    args = arguments(__doc__)
-    torch.set_num_threads(len(os.sched_getaffinity(0)))
-    env = simulators(args.game, args.simulators, args.processes)
-    policy = {"features_extractor_class": Body, "features_extractor_kwargs": {"network": args.network}}
-    own = {"n_steps": args.rollout, "device": "cpu", "policy_kwargs": policy}
-    if args.algorithm == "a2c":
-        model = A2C("CnnPolicy", env, **own)
-    else:
-        rows = args.simulators * args.rollout
-        model = PPO("CnnPolicy", env, n_epochs=args.epochs, batch_size=rows // args.minibatches, **own)
-    model.learn(2**31 - 1, callback=Watch(), log_interval=10**9)
-
-
-if __name__ == "__main__":
-    main()
+def train(config: TrainConfig, meter: Meter) -> None:
+    """Train until the meter has enough."""
+    make_model(config).learn(2**31 - 1, callback=_Metered(meter), log_interval=10**9)
