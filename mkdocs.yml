@@ -41,7 +41,6 @@ nav:
   - Judge and deploy:
       - Monitoring and analysis: analysis.md
       - Evaluation: using-a-policy.md
-      - Trusting a controller: trust.md
       - Export: export.md
   - Run on a cluster:
       - Clusters: clusters.md

@@ -299,7 +299,6 @@ DESCRIBES = {
     "sac.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/plants/**/*.py",),
-    "trust.md": ("gala_mpi/plants/task_file.py",),
     "water-heater.md": ("gala_mpi/plants/task_file.py",),
     "troubleshooting.md": ("jobs/*.sh", "gala_mpi/solver/*.h", "gala_mpi/plants/task_file.py"),
     "using-a-policy.md": (
