@@ -76,7 +76,6 @@ GENERATED: dict[str, Callable[[], str]] = {
     "time, straggler": times.straggler_table,
     "plants": lambda: plants.plants_table(raw_file("plants")),
     "meshes": guides.meshes_table,
-    "SAC, MuJoCo": scores.mujoco_table,
     "each algorithm": budgets.algorithms_table,
     "four times": budgets.long_table,
     "imagined steps": guides.imagination_lead,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gala_mpi.units import format_count
 from suite.peers import DROQ, STABLE_BASELINES
 from suite.results import Run
-from suite.tables.common import aggregate, list_returns, list_scores, markdown, matching, published, raw_file
+from suite.tables.common import aggregate, list_scores, markdown, matching, published, raw_file
 from suite.tasks import DISCRETE, FURTHER_TASKS, GROUPS, TASKS, TASKS_AND_PROBES, find_task
 
 HELD_OUT = GROUPS["held-out"]
@@ -77,10 +77,6 @@ PEER_PPO = Side("suite", STABLE_BASELINES)
 PEER_SAC = Side("suite-sac-long", f"{STABLE_BASELINES} SAC")
 PEER_SHORT_SAC = Side("suite-sac", f"{STABLE_BASELINES} SAC")
 PEER_DROQ = Side("suite-droq", DROQ)
-
-MUJOCO = {"hopper": "Hopper", "walker": "Walker2d", "halfcheetah": "HalfCheetah"}
-# Means of ten seeds; docs/results/plants.md has the sources.
-PUBLISHED = {"SimbaV2": (1050, 601, 5887), "CrossQ": (1421, 1096, 6345), "DR.Q": (1987, 1658, 8114)}
 
 
 def suite_table(file: str, index: int) -> str:
@@ -152,10 +148,3 @@ def best_of(*sides: Side) -> str:
     """Return the IQM over the continuous held-out tasks of the best median that any of `sides` has on each."""
     tasks = zip(*(side.scores(CONTINUOUS) for side in sides), strict=True)
     return aggregate([[max(map(median, task))] for task in tasks])
-
-
-def mujoco_table() -> str:
-    """Tabulate SAC's returns after 50,000 steps of the three MuJoCo tasks."""
-    cells = [list_returns(published("suite-sac-mujoco", task=task), ",.0f", "; ") for task in MUJOCO]
-    others = ([title, *(f"{value:,}" for value in values)] for title, values in PUBLISHED.items())
-    return markdown(["After 50,000 steps", *MUJOCO.values()], [["our SAC, seeds 1 to 3", *cells], *others])
