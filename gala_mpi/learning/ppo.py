@@ -412,8 +412,8 @@ LEAST_DEVIATION = 1e-8
 class PPOHeuristics:
     """The constants of PPO that no flag sets, each with its reason and the value that switches it off.
 
-    docs/results/heuristics.md gives their measured effects, and those of PPO's other heuristics. These are in its
-    preset, in `train/scaling.py`, `train/mix_pacing.py`, `learning/schedule.py` and
+    benchmarks/learning/heuristics.md gives their measured effects, and those of PPO's other heuristics. These are in
+    its preset, in `train/scaling.py`, `train/mix_pacing.py`, `learning/schedule.py` and
     `learning/policies/normalisation.py`.
     """
 

@@ -397,7 +397,7 @@ ROUNDING = 1e-10
 class CentringHeuristics:
     """The heuristics of centred rewards, each with its reason and the value that switches it off.
 
-    docs/results/heuristics.md gives their effects.
+    benchmarks/learning/heuristics.md gives their effects.
     """
 
     centres_fixed_lengths: bool = True
