@@ -82,7 +82,6 @@ GENERATED: dict[str, Callable[[], str]] = {
     "history": guides.history_table,
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
-    "Pong": games.pong_curves_table,
     "Atari": games.atari_table,
     "rates": games.rates_table,
     "time to a level": games.time_to_level_table,

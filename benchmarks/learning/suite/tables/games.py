@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
 from statistics import mean
 
 import numpy as np
 
 from suite.peers import ZOO_A2C
-from suite.results import OURS, RESULTS, Run
+from suite.results import OURS, Run
 from suite.tables.common import grouped, list_returns, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
@@ -21,8 +20,6 @@ PUBLISHED = {
     "Seaquest": (813, 879),
     "BeamRider": (834, 1810),
 }
-# Files of `gala-mpi-analysis learning-curves`, by a row's title.
-PONG_CURVES = {"0.4.0, stopped at 15": "pong-atari-32-to-15.csv", "0.3.0": "pong-atari-32.csv"}
 METHODS = {"gossip": "gossip", "allreduce": "synchronous"}
 
 
@@ -37,23 +34,6 @@ def atari_table() -> str:
 
 def _atari_return(value: float | None) -> str:
     return "no episode" if value is None else f"{value:,.{int(abs(value) < 100)}f}"
-
-
-def pong_curves_table() -> str:
-    """Tabulate the default job's mean returns along the way, and the steps until it reached 15."""
-    millions = 0.5, 1, 1.5, 2, 4, 10
-    rows = []
-    for title, file in PONG_CURVES.items():
-        episodes = csv.DictReader((RESULTS / file).read_text("utf-8").splitlines())
-        curve = [(int(episode["agent_steps"]) / 1e6, float(episode["mean_return"])) for episode in episodes]
-        end = round(curve[-1][0], 2)
-        returns = []
-        for steps in millions:
-            so_far = [mean for at, mean in curve if at <= steps]
-            returns.append(f"{so_far[-1]:.1f}" if steps <= end else "")
-        passed = next(at for at, mean in curve if mean >= 15)
-        rows.append([title, *returns, f"{passed:.2f} M"])
-    return markdown(["Million steps", *map(str, millions), "Steps to 15"], rows)
 
 
 def _spreads_table(runs: Sequence[Run], keys: dict[str, str], numbers: Sequence[str]) -> str:
