@@ -49,8 +49,8 @@ def headline() -> str:
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[Time to solve Pendulum](docs/results/plants.md#time-to-a-policy) with 8 simulators, at 1 s a step",
-            *times.race("pendulum"),
+            "[Time for PPO to solve Pendulum](docs/results/gossip.md#throughput) on 32 ranks, one of them half as fast",
+            *times.straggler_race(),
         ],
     ]
     return markdown(["Measurement", "gala-mpi", "Compared with"], rows)

@@ -23,7 +23,7 @@ from gala_mpi.learning.policies.running_statistics import RunningStatistics
 class ReplayHeuristics:
     """The heuristics that all off-policy algorithms share, with each reason and the value that switches it off.
 
-    No flag sets them. docs/results/heuristics.md has their measured effects.
+    No flag sets them. benchmarks/learning/heuristics.md has their measured effects.
     """
 
     uniform_share: float = 0.2

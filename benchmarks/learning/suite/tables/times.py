@@ -46,7 +46,7 @@ def straggler_table() -> str:
     return markdown(["Exchange", "Seconds, seeds 1 to 3", "Median steps"], rows)
 
 
-def race(task: str) -> list[str]:
-    """Return the cells with the median time of the model-based learner, and that of the peer."""
-    ours, peer = (median_time(published("time-to-policy", label=label, task=task)) for label in (MODEL_BASED, PEER))
-    return [f"model-based: {ours} s", f"{PEER}: {peer} s"]
+def straggler_race() -> list[str]:
+    """Return the cells with the median times of gossip and of all-reduce, if one rank is half as fast."""
+    gossip, allreduce = (median_time(published("straggler", exchange=name)) for name in ("gossip", "allreduce"))
+    return [f"gossip: {gossip} s", f"all-reduce: {allreduce} s"]
