@@ -29,8 +29,9 @@ LIMIT_COLOUR = "#b3261e"
 # In inches. A panel with a set point or limits is the higher one.
 PANEL_HEIGHT = 1.3
 GOAL_HEIGHT = 2.4
-# A baseline's line may widen the axis of such a panel by this factor.
-WIDEST_RANGE = 3
+# A baseline's line may widen the axis of such a panel by the first factor, and that of the reward by the second.
+WIDEST_RANGE = 2
+WIDEST_REWARDS = 20
 # A user's names may hold dollar signs.
 STYLE: dict[Any, Any] = {
     "text.parse_math": False,
@@ -70,6 +71,8 @@ def draw_chart(chart: Chart, suffix: str) -> bytes:
                 _draw_maps([next(free) for _ in labels], panel, chart.controllers, step * panel.spacing)
             else:
                 _draw_lines(next(free), panel, labels, step * panel.spacing)
+        # A failure costs thousands of times what a step does.
+        _focus(axes[-1], chart.panels[-1], WIDEST_REWARDS)
         axes[-1].set(xlabel=x_label, xlim=(0, chart.steps * step))
         keys = {str(line.get_label()): line for one in (axes[-1], *axes) for line in one.lines}
         figure.legend(keys.values(), keys, loc="outside upper center", ncols=min(len(keys), 3), frameon=False)
@@ -108,8 +111,8 @@ def _draw_lines(axes: Axes, panel: Panel, labels: Sequence[str], spacing: float)
         axes.plot(times, np.array(panel.set_point, float), label="set point", color="black", linewidth=0.9)
     for limit in panel.limits:
         axes.axhline(limit, label="limit", color=LIMIT_COLOUR, linewidth=3, alpha=0.35)
-    if (panel.set_point or panel.limits) and (shown := _range_of_interest(panel)):
-        axes.set_ylim(shown)
+    if panel.set_point or panel.limits:
+        _focus(axes, panel, WIDEST_RANGE)
     axes.set_ylabel(_wrap(panel.label))
     axes.grid(alpha=0.25)
 
@@ -122,17 +125,17 @@ def _wrap(label: str) -> str:
     return "\n".join(textwrap.fill(part, LABEL_WIDTH, max_lines=3) for part in parts)
 
 
-def _range_of_interest(panel: Panel) -> tuple[float, float] | None:
-    """Span the goals and the controllers' lines, or return None unless a line runs away and would flatten them."""
+def _focus(axes: Axes, panel: Panel, factor: float) -> None:
+    """Let lines run off the axis that would widen it by more than `factor`, and so flatten the first controller's."""
     first, *others = (np.array(lines[0], float) for lines in panel.values)
     shown = np.concatenate([first, np.array(panel.set_point or [], float), panel.limits])
-    widest = WIDEST_RANGE * np.ptp(shown)
+    widest = factor * np.ptp(shown)
     near = [line for line in others if np.ptp(np.concatenate([shown, line])) <= widest]
     if len(near) == len(others) or not widest > 0:
-        return None
+        return
     shown = np.concatenate([shown, *near])
     margin = 0.25 * np.ptp(shown)
-    return shown.min() - margin, shown.max() + margin
+    axes.set_ylim(shown.min() - margin, shown.max() + margin)
 
 
 def _draw_maps(maps: list[Axes], panel: Panel, controllers: Sequence[str], spacing: float) -> None:
