@@ -19,7 +19,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
 from suite.results import CONTROLLER
-from suite.tables import budgets, games, guides, plants, scores, times
+from suite.tables import budgets, games, guides, plants, processes, scores, times
 from suite.tables.common import markdown, published, raw_file
 from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
 
@@ -75,6 +75,9 @@ GENERATED: dict[str, Callable[[], str]] = {
     "time": times.time_table,
     "time, straggler": times.straggler_table,
     "plants": lambda: plants.plants_table(raw_file("plants")),
+    "margins, stress": processes.stress_table,
+    "margins, zone": processes.zone_table,
+    "margins, cost": processes.cost_table,
     "meshes": guides.meshes_table,
     "each algorithm": budgets.algorithms_table,
     "four times": budgets.long_table,
