@@ -22,10 +22,10 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators
 from gala_mpi.signals import Goals
 
-# A margin settles at this multiple of the mean violation: about one step in forty then crosses by a tenth of it.
-GAIN = 400.0
+# A margin settles at this multiple of the mean violation: about one step in sixty then crosses by a tenth of it.
+GAIN = 600.0
 # Without violations, a margin falls by a factor of e in this share of the budget.
-MEMORY = 0.4
+MEMORY = 0.8
 STATE_KEY = "back_off"
 
 

@@ -23,7 +23,7 @@ TRAVEL_PRICE = 0.2
 TRIM_SHARE_OF_EPISODE = 0.25
 TRIM_PERIODS = 10, 100
 # A learner tightens a limit by at most this share of the signal's spread, or of its band if that is narrower.
-LARGEST_BACK_OFF = 0.2
+LARGEST_BACK_OFF = 0.1
 
 
 @dataclass(frozen=True)
