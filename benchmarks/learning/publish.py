@@ -79,6 +79,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "margins, zone": processes.zone_table,
     "margins, cost": processes.cost_table,
     "meshes": guides.meshes_table,
+    "auto": budgets.auto_table,
     "each algorithm": budgets.algorithms_table,
     "four times": budgets.long_table,
     "imagined steps": guides.imagination_lead,
