@@ -20,7 +20,7 @@ from gala_mpi.learning.model_based.evidence import Evidence, Inheritance, predic
 from gala_mpi.learning.model_based.experience import HEURISTICS, Experience, Units, tensor
 from gala_mpi.learning.model_based.fitting import Fit, FormulaGuard, Networks, known_changes
 from gala_mpi.learning.model_based.losses import ROWS, ModelAutograd, ModelKernels, Objective, Starts
-from gala_mpi.learning.model_based.margins import Margins
+from gala_mpi.learning.model_based.margins import Margins, dead_times
 from gala_mpi.learning.model_based.world import Actor, Network, RewardModel, make_greedy_actor
 from gala_mpi.learning.off_policy import OffPolicy
 from gala_mpi.learning.optimisers import OPTIMISERS, Descent
@@ -248,7 +248,9 @@ class Imagination:
         self._steps = min(evidence.horizon, HEURISTICS.extrapolation * len(self._paths))
         self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
         self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
-        self._margins = Margins(self._plant, experience, margins, disturbs=disturbs) if margins or disturbs else None
+        # Without dead time, gains and noise alone mostly kept the pendulum from learning to swing up.
+        has_margins = disturbs or (margins > 0 and dead_times(self._plant).any())
+        self._margins = Margins(self._plant, experience, margins, disturbs=disturbs) if has_margins else None
         predicted = self._plant.change(experience.windows, experience.actions)
         self._errors = HEURISTICS.disturbance * _noise_in(known_changes(experience, self._plant) - predicted)
 

@@ -8,8 +8,10 @@ from model_based_learners import drift, fitted, single_steps, started, tracking,
 
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.errors import ConfigError
+from gala_mpi.learning.model_based.evidence import Evidence
+from gala_mpi.learning.model_based.learner import Imagination
 from gala_mpi.learning.model_based.losses import ROWS
-from gala_mpi.learning.model_based.margins import Margins, dead_times
+from gala_mpi.learning.model_based.margins import Margins
 from gala_mpi.train.configure import resolve
 
 LAYOUT = HistoryLayout(3, 2, 2, 4)
@@ -58,10 +60,15 @@ def test_a_misread_window_is_that_of_noisy_readings():
 
 
 def test_the_margins_follow_the_models_dead_time_and_a_set_point_has_no_noise():
-    assert dead_times(fitted(single_steps(50, drift, tracking)).plant) == [0]
     margins, _ = margins_after(100)
     assert margins.leads == margins.delays == [1]
     assert margins.noise[0] > 0 == margins.noise[1]
+
+
+def test_a_plant_without_dead_time_has_margins_only_under_disturb():
+    fit = fitted(single_steps(50, drift, tracking))
+    assert Imagination(fit, Evidence(), 0.99, margins=1.0)._margins is None
+    assert Imagination(fit, Evidence(), 0.99, margins=1.0, disturbs=True)._margins.noise.any()
 
 
 @pytest.mark.extended
