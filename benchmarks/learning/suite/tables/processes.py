@@ -64,4 +64,4 @@ def cost_table() -> str:
             seeds = ", ".join(str(run.seed) for run in runs)
             scores = (list_scores(run.score for run in side) for side in (runs, earlier))
             rows.append([task, f"{steps:,}", seeds, *scores])
-    return markdown(["Task", "Steps", "Seeds", "With margins", "Without, seeds 1 to 3"], rows)
+    return markdown(["Task", "Steps", "Seeds", "Default", "Version 0.4.0, seeds 1 to 3"], rows)
