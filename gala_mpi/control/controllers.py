@@ -307,6 +307,30 @@ def parse_constant(name: str) -> list[float] | None:
     return numbers
 
 
+def name_no_control(actions: Actions) -> str:
+    """Name the constant action nearest to zero, as --baseline does. Discrete actions have none, and are random."""
+    if actions.choices:
+        return RANDOM
+    low, high = action_bounds(actions)
+    nearest = np.zeros_like(low).clip(low, high).ravel()
+    if not nearest.any():
+        return ZERO
+    return ",".join(map(str, nearest[:1] if (nearest == nearest[0]).all() else nearest))
+
+
+def is_no_control(name: str, actions: Actions) -> bool:
+    """Return whether the baseline `name` is that of `name_no_control` for these `actions`, in any spelling."""
+    own = name_no_control(actions)
+    try:
+        numbers, nearest = parse_constant(name), parse_constant(own)
+    except ConfigError:
+        return False
+    if numbers is None or nearest is None:
+        return name == own
+    # Bounds may have been rounded to float32.
+    return len(numbers) in (1, actions.count) and np.allclose(numbers, nearest, np.finfo(np.float32).eps, 0)
+
+
 def make_baseline(name: str, observations: Observations, actions: Actions, count: int) -> BatchController:
     """Make a baseline. Raises ConfigError if it does not fit the actions.
 

@@ -13,7 +13,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from gala_mpi.control.controllers import parse_constant
+from gala_mpi.control.controllers import is_no_control, name_no_control
+from gala_mpi.envs.spaces import Actions
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.choice import (
     BEST_ONE,
@@ -111,36 +112,34 @@ def find(run: Path, names: Sequence[str], config: TrainConfig) -> list[Learned]:
     return [replace(one, is_trained=True) for one in policies] if config.run.init_from else policies
 
 
-def refuse_unfit(run: Path, learned: Learned) -> None:
-    """Raise ConfigError if the run's policy, `learned`, is untrained or known to be worse than no control."""
+def refuse_unfit(run: Path, learned: Learned, actions: Actions) -> None:
+    """Raise ConfigError if the run's policy, `learned`, is untrained or known to be worse than no control.
+
+    The plant's `actions` decide which baseline that is.
+    """
     choice = choose(run)
     override = f"or export it all the same with --policy {choice.policy}"
     if not learned.is_trained:
         raise ConfigError.because("RUN", f"{run} has stored only an untrained policy; resume the run, {override}")
-    comparisons = [one for one in current_comparisons(run) if choice.is_named(one.policy)]
+    comparisons = [
+        one for one in current_comparisons(run) if choice.is_named(one.policy) and is_no_control(one.baseline, actions)
+    ]
     for one in comparisons:
-        if _is_no_control(one.baseline) and one.outcome in DEFEATS:
+        if one.outcome in DEFEATS:
             returns = f"{one.policy_return:.4g} against {one.baseline_return:.4g} for baseline {one.baseline}"
             if one.policy_failures:
                 returns += f", and {one.policy_failures} failures against {one.baseline_failures}"
             cause = f"eval found its policy worse than no control, {returns}"
             raise ConfigError.because("RUN", f"{run}: {cause}; train for longer, {override}")
-    if choice.got_worse and not any(_is_no_control(one.baseline) for one in comparisons):
+    if choice.got_worse and not comparisons:
         cause = "its returns fell in training, and no better trained policy is stored"
-        raise ConfigError.because("RUN", f"{run}: {cause}; check it with gala-mpi eval --baseline zero, {override}")
+        check = f"check it with gala-mpi eval --baseline {name_no_control(actions)}"
+        raise ConfigError.because("RUN", f"{run}: {cause}; {check}, {override}")
 
 
 def newest_checkpoint(run: Path) -> Checkpoint:
     """Read the newest checkpoint of the first rank that has one. Raises ConfigError if there is none."""
     return next(_read_each_newest(run, list_members(run)))
-
-
-def _is_no_control(baseline: str) -> bool:
-    try:
-        numbers = parse_constant(baseline)
-    except ConfigError:
-        return False
-    return numbers is not None and not any(numbers)
 
 
 def _read_rank(run: Path, name: str, config: TrainConfig) -> Learned:

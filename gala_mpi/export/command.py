@@ -118,8 +118,6 @@ def export_run(options: ExportOptions) -> str:
     uses_stored_spaces = _uses_stored_spaces(options, trained)
     config = configuration(options, environment=not uses_stored_spaces, controller=False)
     (learned,) = find(options.run, (options.policy,), config)
-    if options.policy == AUTO:
-        refuse_unfit(options.run, learned)
     signals = _read_signals(options)
     # Only now: torch takes seconds to import, and a bad option should be reported at once.
     from gala_mpi.evaluation.policy import make_again
@@ -128,6 +126,8 @@ def export_run(options: ExportOptions) -> str:
         observations, actions, space_notes = _spaces_from_files(options, config, trained, signals)
     else:
         observations, actions, space_notes = _spaces_from_simulator(options, config)
+    if options.policy == AUTO:
+        refuse_unfit(options.run, learned, actions)
     export = Export(
         out,
         # The stored spaces do without the wrappers, but a solver that is to run alone cannot.

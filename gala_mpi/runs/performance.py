@@ -137,14 +137,13 @@ def read_performance(run: Path, run_id: str) -> Performance | None:
 
 
 def write_performance(run: Path, run_id: str, new: Performance) -> None:
-    """Store a performance, unless the stored one is of the same policies and says more.
+    """Store a performance, unless the stored one is of the same policies, and only it has greedy actions.
 
-    It does if it has baselines or greedy actions, and the new one has not. Raises OSError, and NewerFormatError if a
-    later version wrote the file.
+    Raises OSError, and NewerFormatError if a later version wrote the file.
     """
     old = _PERFORMANCE.read_if_intact(run, run_id)
     is_current = old is not None and old.checkpoints == new.checkpoints and old.policies.keys() >= new.policies.keys()
-    if not (old and is_current and (old.greedy, bool(old.baselines)) > (new.greedy, bool(new.baselines))):
+    if not (old and is_current and old.greedy and not new.greedy):
         _PERFORMANCE.write(run, new, run_id)
 
 

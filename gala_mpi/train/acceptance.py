@@ -14,12 +14,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import numpy as np
-
-from gala_mpi.control.controllers import RANDOM, ZERO, action_bounds
+from gala_mpi.control.controllers import name_no_control
 from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import MakeEnv
-from gala_mpi.envs.spaces import Actions
 from gala_mpi.errors import EXIT_OK, UsageError
 from gala_mpi.evaluation.choice import BEST_ONE, MEAN, choose, list_best, list_members
 from gala_mpi.evaluation.eval_report import measures_as_text
@@ -30,6 +27,7 @@ from gala_mpi.evaluation.results import Evaluation, conclude
 from gala_mpi.evaluation.runner import JobRunner
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog, wait_until
 from gala_mpi.runs.evaluations import BETTER, DEFEATS, EQUAL, listed
+from gala_mpi.runs.performance import VIOLATION
 from gala_mpi.train.result import TrainResult
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.train.trainer import Trainer
@@ -77,17 +75,6 @@ class Plant:
             episodes=trainer.peers.run_table.overview().episodes,
             seconds=trainer.position.now_s(),
         )
-
-
-def name_no_control(actions: Actions) -> str:
-    """Name the constant action nearest to zero, as --baseline does. Discrete actions have none, and are random."""
-    if actions.choices:
-        return RANDOM
-    low, high = action_bounds(actions)
-    nearest = np.zeros_like(low).clip(low, high).ravel()
-    if not nearest.any():
-        return ZERO
-    return ",".join(map(str, nearest[:1] if (nearest == nearest[0]).all() else nearest))
 
 
 class _NotTestedError(Exception):
@@ -253,6 +240,15 @@ def judge(policy: Evaluation) -> tuple[str, str]:
     episodes = format_count(len(policy.episodes), "episode")
     if policy.failures:
         return REJECTED, f"since the plant failed in {policy.failures} of {episodes}"
+    if violations := [one for one in policy.measures if one.kind == VIOLATION and one.value]:
+        amounts = [f"{one.signal} by up to {rounded(one.value or 0)} {one.unit}".rstrip() for one in violations]
+        return REJECTED, f"since the policy exceeds the limit of {listed(amounts)}"
+    # What follows a cut may turn a lead either way.
+    if cut := [
+        episode.length for one in (policy, *policy.baselines.values()) for episode in one.episodes if episode.cut
+    ]:
+        where = f"{format_count(len(cut), 'episode')} after {format_count(cut[0], 'step')}"
+        return UNDECIDED, f"since the test cut {where}; gala-mpi eval runs longer ones"
     outcomes = policy.outcomes
     if defeats := [name for name, outcome in outcomes.items() if outcome in DEFEATS]:
         return REJECTED, f"since the policy is behind {listed(defeats)}"

@@ -61,7 +61,8 @@ class HandOver(Callback):
         with trainer.lock.held():
             if not self._may_hand_over(state) or not (failure := self._find_failure()):
                 return
-            if state.config.run.eval_every is None and math.isfinite(state.mean_return):
+            is_evaluated = state.config.run.eval_every is not None and math.isfinite(trainer.checkpointer.best_return)
+            if not is_evaluated and math.isfinite(state.mean_return):
                 # SAC may yet do worse.
                 with trainer.deadlines.files():
                     trainer.checkpointer.keep_if_best(

@@ -140,7 +140,7 @@ def test_the_report_opens_with_the_last_evaluation_until_that_is_outdated(evalua
     run = shutil.copytree(learned_run(once), tmp_path / "run")
     evaluate(run, "--episodes", "1", "--baseline", "zero")
     # None of these says as much of the run's policy on its own environment.
-    evaluate(run, "--episodes", "1")
+    evaluate(run, "--episodes", "1", "--no-greedy")
     evaluate(run, "--episodes", "1", "--baseline", "random", "--policy", "1")
     evaluate(run, "--episodes", "1", "--baseline", "random", "--max-episode-steps", "2")
     html = page([find(read_run(run), "run")])
@@ -155,6 +155,11 @@ def test_the_report_opens_with_the_last_evaluation_until_that_is_outdated(evalua
     verdict = plant.meets_goals(find(read_run(run), "run"))
     assert verdict.tone == "bad" and "120 min of an episode, by at most 0.3 K" in verdict.more
     assert ["offset", "T [K]", "0.1", "-"] in section().rows
+    kept = [one | {"value": 0} for one in measures]
+    (run / PERFORMANCE_FILE).write_text(json.dumps(stored | {"policies": {name: kept}}))
+    assert plant.meets_goals(find(read_run(run), "run")).head == "It keeps to its limits in 1 episode"
+    evaluate(run, "--episodes", "2")
+    assert "2 episodes" in section().note
     for change, words in [
         ({"checkpoints": "other"}, "has trained on"),
         ({"format": 99}, "newer"),

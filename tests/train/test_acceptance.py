@@ -8,22 +8,26 @@ import numpy as np
 import pytest
 
 import gala_mpi
+from gala_mpi.control.controllers import is_no_control, name_no_control
 from gala_mpi.envs.spaces import Actions
 from gala_mpi.errors import ConfigError
 from gala_mpi.evaluation.choice import choose, current_comparisons
 from gala_mpi.evaluation.episodes import EvaluatedEpisode
-from gala_mpi.evaluation.results import Evaluation, difference
+from gala_mpi.evaluation.results import Evaluation, difference, estimate
 from gala_mpi.export import command as export
-from gala_mpi.train.acceptance import judge, name_no_control
+from gala_mpi.runs.performance import VIOLATION, Measure
+from gala_mpi.train.acceptance import judge
 from gala_mpi.train.auto import read_run
 
 LENGTH = 4
 
 
-def evaluated(returns, failed=False, **baselines):
-    episodes = [EvaluatedEpisode(number, one, 1, cut=False, failed=failed) for number, one in enumerate(returns)]
+def evaluated(returns, failed=False, cut=(), beyond=0.0, **baselines):
+    own = {"cut": "policy" in cut, "failed": failed, "measures": (Measure(VIOLATION, "T", "K", beyond),)}
+    episodes = [EvaluatedEpisode(number, one, 25, **own) for number, one in enumerate(returns)]
+    others = {name: evaluated(theirs, cut=["policy"] * (name in cut)) for name, theirs in baselines.items()}
     differences = {name: difference(returns, theirs) for name, theirs in baselines.items()}
-    return Evaluation("", 1, episodes, {}, {name: evaluated(theirs) for name, theirs in baselines.items()}, differences)
+    return Evaluation("", 1, episodes, estimate(returns, 0), others, differences)
 
 
 @pytest.mark.parametrize(
@@ -35,6 +39,9 @@ def evaluated(returns, failed=False, **baselines):
         (evaluated([5], zero=[0]), "undecided", "ahead of zero in 1 episode"),
         (evaluated([5, 6], zero=[5, 6]), "rejected", "only equals zero"),
         (evaluated([5, 6, 7], failed=True, zero=[0, 1, 1]), "rejected", "failed in 3 of 3"),
+        (evaluated([5, 6, 7], beyond=0.3, zero=[0, 1, 1]), "rejected", "limit of T by up to 0.3 K"),
+        (evaluated([5, 6, 7], cut=["policy"], zero=[0, 1, 1]), "undecided", "cut 3 episodes after 25 steps"),
+        (evaluated([5, 6, 7], cut=["zero"], zero=[0, 1, 1]), "undecided", "cut 3 episodes after 25 steps"),
     ],
 )
 def test_a_policy_is_accepted_only_if_it_is_clearly_ahead_and_never_fails(policy, verdict, phrase):
@@ -46,6 +53,9 @@ def test_no_control_is_the_allowed_action_nearest_to_zero():
     bounds = ([-1, 0], [1, 5]), ([1, 1], [5, 5]), ([-1, 0.1], [1, 5])
     spaces = [*(gymnasium.spaces.Box(*np.float32(pair)) for pair in bounds), gymnasium.spaces.Discrete(2)]
     assert [name_no_control(Actions.of(space)) for space in spaces] == ["zero", "1.0", "0.0,0.1", "random"]
+    names = "zero", "0,0", "1", "1,1", "0,0.1", "1,1,1", "random", "pid:control"
+    found = [[name for name in names if is_no_control(name, Actions.of(space))] for space in spaces]
+    assert found == [["zero", "0,0"], ["1", "1,1"], ["0,0.1"], ["random"]]
 
 
 def test_auto_or_a_baseline_asks_for_the_test_and_a_wrong_baseline_is_refused_at_once():
@@ -60,9 +70,9 @@ class Valve(gymnasium.Env):
     """It is best held at `target`."""
 
     observation_space = gymnasium.spaces.Box(-1, 1, (1,))
-    action_space = gymnasium.spaces.Box(-1, 1, (1,))
 
-    def __init__(self, target=0.5, breaks=False):
+    def __init__(self, target=0.5, breaks=False, least=-1):
+        self.action_space = gymnasium.spaces.Box(least, 1, (1,))
         self.target = target
         self.breaks = breaks and gala_mpi.current_instance().evaluation
 
@@ -99,7 +109,7 @@ def accept():
 
     assert train("good", baseline=[lambda observation: [0.1]]) == "accepted"
     assert train("spoilt", callbacks=Spoiler()) == "accepted"
-    assert train("needless", env_kwargs={"target": 0}, total_steps=100) == "rejected"
+    assert train("needless", env_kwargs={"target": 0, "least": 0.25}, total_steps=100) == "rejected"
     assert train("short", total_steps=16, acceptance_share=0.25) is None
     assert train("torn", total_steps=24, env_kwargs={"breaks": True}, max_env_restarts=1) is None
     with pytest.raises(ConfigError, match="within the bounds"):
@@ -118,7 +128,7 @@ def test_the_ranks_test_the_policy_within_the_share_and_the_run_keeps_the_better
 
     assert re.search(r"best \(rank \d\) .* take this policy", spoilt)
     assert "eval found it better" in choose(tmp_path / "spoilt").reason
-    with pytest.raises(ConfigError, match="worse than no control"):
+    with pytest.raises(ConfigError, match=r"worse than no control.* baseline 0\.25"):
         export.run(export.ExportOptions(tmp_path / "needless", env="test_acceptance:Valve", out=tmp_path / "policy.c"))
     assert "exceeds --acceptance-share 0.25" in short
     assert "verdict: none, as the acceptance test has failed" in torn and "the mesh is torn" in done.stderr

@@ -14,6 +14,7 @@ import gala_mpi
 from gala_mpi.cli.train import defaults
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
+from gala_mpi.evaluation.choice import list_best, list_members
 from gala_mpi.export import command as export
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings.files import load_preset
@@ -151,6 +152,18 @@ class Events(gala_mpi.Callback):
         self.seen.append("close")
 
 
+class KeptCandidate(gala_mpi.Callback):
+    """Requires a best checkpoint of the model-based learner at SAC's first update."""
+
+    seen = False
+
+    def on_update(self, state):
+        if state.config.learner.algorithm == "sac" and not self.seen:
+            self.seen = True
+            run = Path("plain")
+            assert [facts.algorithm for _, facts in list_best(run, list_members(run))] == ["model-based"]
+
+
 def hand_over():
     """Run on each rank: a hand-over, a resume, one after a kill before SAC's first checkpoint, and other spaces."""
     from mpi4py.MPI import COMM_WORLD
@@ -167,7 +180,9 @@ def hand_over():
             shutil.copytree("run", copy, ignore=shutil.ignore_patterns("segment-1*", "best*"))
     for run in ("run", "killed"):
         assert gala_mpi.train(total_steps=1520, resume=run, **given).total_steps == 1520
-    gala_mpi.train(total_steps=1500, out="plain", acceptance_share=0, **given)
+    gala_mpi.train(
+        total_steps=1500, out="plain", acceptance_share=0, eval_every=1400, callbacks=KeptCandidate(), **given
+    )
     warm = gala_mpi.train(total_steps=8, init_from="stopped", out="warm", **given).config
     assert warm.learner.algorithm == "model-based" and warm.run.hands_over
     gala_mpi.train("CartPole-v1", algorithm="auto", total_steps=128, acceptance_share=0, out="discrete")

@@ -94,7 +94,9 @@ def meets_goals(findings: Findings) -> Verdict:
     if unsettled := [one.signal for one in measures if one.kind == SETTLING and one.value is None]:
         return Verdict("look", f"In most episodes {listed(unsettled)} does not settle", " ".join(offsets))
     if furthest:
-        return Verdict("good", "It keeps to its limits", " ".join(offsets))
+        assert findings.performance is not None
+        episodes = format_count(findings.performance.episodes, "episode")
+        return Verdict("good", f"It keeps to its limits in {episodes}", " ".join(offsets))
     # Without a step, nothing says how large an offset may be.
     if any(one.kind == SETTLING for one in measures):
         return Verdict("good", "It settles at its set points", " ".join(offsets))
