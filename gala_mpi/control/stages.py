@@ -40,6 +40,10 @@ STATE_ROUNDING = 2.0**-46
 MOST_LOSS = 0.01
 # The trim counts an actuator as saturated within this share of its range from a bound, which a tanh never reaches.
 SATURATED = 0.001
+# A trim keeps a limited signal this far inside its bounds, as a share of the limit's largest back-off.
+CLEARANCE = 0.05
+# This many such back-offs of headroom let a trim grow as its largest error would. They are half the signal's spread.
+FULL_HEADROOM = 5.0
 
 
 class Decision(NamedTuple):
@@ -245,8 +249,11 @@ class Trim(Stage):
     It integrates only the lasting part of an error: none while the error's running mean is below half of it, and all
     once the mean has caught up. So a step of the set point hardly winds it up.
 
-    A trim may always shrink. It grows only while t actuators are free, and one that stays at a bound is not. Nor does
-    it grow while a limit is violated, unless that is the signal's own, and the error leads back inside.
+    A trim may always shrink. It grows only while t actuators are free. One is not if it stays at a bound, or if its
+    `correction` of a base controller does.
+
+    Limits override it. A trim's size grows at most in proportion to the headroom of each limited signal, so it must
+    shrink where that is negative. Only the signal's own bound is exempt, while the error leads away from it.
 
     The state (n, 2 t + k) is the trims, the errors' running means, and the bound at which each action was: -1, 0 or 1.
 
@@ -255,15 +262,18 @@ class Trim(Stage):
         error_weights: The errors are the sums of the observations with these weights (t, D), plus the `constants` (t,).
         rates: The share (t,) of a lasting error that enters the trim in a step. The running mean is twice as fast.
         largest: The bound (t,) on each trim's size.
-        allowed: The lower and upper limit (2, D) of each observation.
+        allowed: The lower and upper bound (2, D) at which each observation has no headroom, just inside its limits.
+        growth: The most (t, D) by which a trim's size grows in a step, for each unit of an observation's headroom.
         free: The range (2, k) within which an action is not at a bound.
+        free_corrections: The same for its distance from the base controller's action; None without one.
     """
 
     state_name = "the trim of the set points"
 
-    def __init__(self, goals: Goals, observations: Observations, actions: Actions) -> None:
-        box = actions.space
-        if not isinstance(box, spaces.Box):
+    def __init__(
+        self, goals: Goals, observations: Observations, actions: Actions, correction: Correction | None
+    ) -> None:
+        if not isinstance(actions.space, spaces.Box):
             raise ConfigError.because("wrapper", "[track] needs continuous actions; leave the wrapper out")
         self._count = len(goals.tracked)
         self._dtype = observations.dtype
@@ -278,10 +288,14 @@ class Trim(Stage):
         self.rates = np.array([one.rate for one in goals.tracked])
         self.largest = np.array([one.largest_trim for one in goals.tracked])
         self.allowed = np.outer([-np.inf, np.inf], np.ones(self.shifts.shape[1]))
+        self.growth = np.ones_like(self.shifts)
         for limit in goals.limits:
-            self.allowed[:, limit.signal] = limit.low, limit.high
-        low, high = (bound.ravel().astype(np.float64) for bound in (box.low, box.high))
-        self.free = np.array([low + SATURATED * (high - low), high - SATURATED * (high - low)])
+            clearance = CLEARANCE * limit.largest_back_off
+            self.allowed[:, limit.signal] = limit.low + clearance, limit.high - clearance
+            self.growth[:, limit.signal] = self.rates * self.largest / (FULL_HEADROOM * limit.largest_back_off)
+        self.allowed = self.allowed.clip(-LARGEST_ACTION, LARGEST_ACTION)
+        self.free = _free_range(actions)
+        self.free_corrections = _free_range(correction.actions) if correction else None
 
     def observe(self, states: Rows, observations: Rows, base: Rows | None) -> Rows:
         """Shift the observations by the trims."""
@@ -301,18 +315,42 @@ class Trim(Stage):
         zeros = arrays.zeros_like(means)
         lasting = between(errors, arrays.minimum(steady, zeros), arrays.maximum(steady, zeros))
 
-        sides = _sides(flat(actions, self.free.shape[1], np.float64), self.free)
+        sides = self._saturation(actions, decision.base)
         free = cast(sides * cast(states[:, 2 * count :], np.float64) <= 0, np.float64).sum(1)
-        violations = _sides(measured, self.allowed)[:, None]
-        helps = violations * constant(self.error_weights, states) * errors[:, :, None] > 0
-        may_grow = (free[:, None] >= count) & (cast((violations != 0) & ~helps, np.float64).sum(2) == 0)
-        reach = arrays.where(may_grow, constant(self.largest, states), abs(trims))
+        reach = arrays.where(free[:, None] >= count, constant(self.largest, states), abs(trims))
+        reach = between(abs(trims) + self._most_growth(measured, errors), zeros, reach)
         trims = between(trims + rates * lasting, -reach, reach)
         return actions, cast(side_by_side([trims, means, sides]), np.float32)
+
+    def _saturation(self, actions: Rows, base: Rows | None) -> Rows:
+        """Return the bound (n, k) at which each action or its correction is: -1, 0 or 1."""
+        targets = flat(actions, self.free.shape[1], np.float64)
+        sides = _sides(targets, self.free)
+        if self.free_corrections is None:
+            return sides
+        corrections = targets - flat(base, self.free.shape[1], np.float64)
+        return library(sides).where(sides != 0, sides, _sides(corrections, self.free_corrections))
+
+    def _most_growth(self, measured: Rows, errors: Rows) -> Rows:
+        """Return how much the limits let the size of each trim grow in this step, (n, t). It may be negative."""
+        arrays = library(measured)
+        low, high = (constant(bound, measured) for bound in self.allowed)
+        ample = constant(np.array([LARGEST_ACTION]), measured)
+        downwards = constant(self.error_weights, measured) * errors[:, :, None]
+        below = arrays.where(downwards < 0, ample, (measured - low)[:, None])
+        above = arrays.where(downwards > 0, ample, (high - measured)[:, None])
+        return arrays.amin(constant(self.growth, measured) * arrays.minimum(below, above), 2)
 
     def _shift(self, states: Rows) -> Rows:
         trims = cast(states[:, : self._count], np.float64)
         return (trims[:, :, None] * constant(self.shifts, states)).sum(1)
+
+
+def _free_range(actions: Actions) -> Array:
+    """Return the range (2, k) within which continuous actions do not count as saturated."""
+    assert isinstance(actions.space, spaces.Box)
+    low, high = (bound.ravel().astype(np.float64) for bound in (actions.space.low, actions.space.high))
+    return np.array([low + SATURATED * (high - low), high - SATURATED * (high - low)])
 
 
 def _sides(rows: Rows, bounds: Array) -> Rows:
@@ -414,7 +452,7 @@ class Stages:
         self.observations = self.history.observations if self.history else self.extended
         window = HistoryStage(self.history) if self.history else None
         goals = observations.goals
-        self.trim = Trim(goals, observations, actions) if trims and goals.tracked else None
+        self.trim = Trim(goals, observations, actions, self.correction) if trims and goals.tracked else None
         self.rounding = Rounding(actions)
         has_ramps = not actions.choices and any(signal.ramp_from is not None for signal in actions.signals)
         self.ramp = Ramp(actions) if ramps and has_ramps else None

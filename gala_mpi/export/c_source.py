@@ -263,8 +263,10 @@ def _stage_arrays(stages: Stages) -> dict[str, Array]:
             arrays["is_limited"] = limit.is_limited.astype(int)
     if trim := stages.trim:
         arrays |= {"trim_shifts": trim.shifts, "error_weights": trim.error_weights, "error_constants": trim.constants}
-        arrays |= {"trim_rates": trim.rates, "trim_largest": trim.largest}
+        arrays |= {"trim_rates": trim.rates, "trim_largest": trim.largest, "trim_growth": trim.growth}
         arrays |= {"allowed_observations": trim.allowed, "free_actions": trim.free}
+        if trim.free_corrections is not None:
+            arrays["free_corrections"] = trim.free_corrections
     if stages.rounding.has_whole_actions:
         arrays["is_whole"] = stages.rounding.is_whole.astype(int)
     if stages.ramp:

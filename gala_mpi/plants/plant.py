@@ -214,6 +214,16 @@ def joined(*sections: Iterable[str]) -> str:
     return "\n\n".join("\n".join(map(printable, lines)) for lines in sections)
 
 
+def goal_lines(signal: str) -> list[str]:
+    """Return the comments of a draft that offer [track] and [limits] for a signal. They follow its top-level keys."""
+    return [
+        "# [track]  # in place of the reward, or beside it: an integrator holds an observed signal at its set point",
+        f"# {as_key(signal)} = SET_POINT  # a number, or the name of an observed signal in quotes",
+        "# [limits]  # observed signals that must stay within bounds, of which one may be -inf or inf",
+        f"# {as_key(signal)} = [LOW, HIGH]",
+    ]
+
+
 def as_key(name: str) -> str:
     """Write a name as a key of TOML, in quotes if it needs them."""
     return name if re.fullmatch("[A-Za-z0-9_-]+", name) else quoted(name)

@@ -10,7 +10,7 @@ from gymnasium.spaces import Box
 from solver_programs import STRICT
 
 from gala_mpi.control.policy_view import StageRunner
-from gala_mpi.control.stages import Stages
+from gala_mpi.control.stages import Decision, Stages
 from gala_mpi.envs.spaces import Actions, Observations, named
 from gala_mpi.evaluation.policy import NetworkController
 from gala_mpi.export.command import write_export
@@ -27,6 +27,10 @@ def make_stages(config, goals, actions=1):
     names = [Signal(name) for name in ("level", "sp", "load")]
     spaces = Observations.of(Box(-np.inf, np.inf, (3,), float)), Actions.of(Box(0, 10, (actions,), float), scaled=True)
     return Stages(config, *named(*spaces, Signals(names, goals=goals)))
+
+
+def steady(observation):
+    return np.array([2.0, 5.0, 9.8])
 
 
 def closed_loop(goals, loads, set_points=5.0):
@@ -61,9 +65,32 @@ def test_it_stops_growing_while_the_valve_is_at_its_bound():
 
 
 def test_it_gives_way_to_another_signals_limit_but_leads_back_into_its_own():
-    _, trims = closed_loop(Goals((BY_SET_POINT,), (Limit(2, -np.inf, 1, 1, 0),)), np.full(300, 3))
-    errors, _ = closed_loop(Goals((BY_SET_POINT,), (Limit(0, 4.9, np.inf, 1, 0),)), np.full(300, 3))
+    _, trims = closed_loop(Goals((BY_SET_POINT,), (Limit(2, -np.inf, 1, 1, 1),)), np.full(300, 3))
+    errors, _ = closed_loop(Goals((BY_SET_POINT,), (Limit(0, 4.9, np.inf, 1, 1),)), np.full(300, 3))
     assert not trims.any() and abs(errors[-1]) < 1e-4
+
+
+@pytest.mark.parametrize("sign", [-1, 1])
+def test_it_settles_inside_a_limit_that_bars_the_set_point(sign):
+    """The limited signal follows the trim with a lag. A load then pushes it out, so that the trim must unwind."""
+    limit = Limit(2, *sorted([sign * 3, -sign * np.inf]), 1, 1)
+    runner = StageRunner(make_stages(EnvironmentConfig(), Goals((BY_SET_POINT,), (limit,))), 1)
+    limited = [0.0]
+    for load in np.repeat([0, 1], 200):
+        runner.observe(np.array([[4, 5, sign * limited[-1]]]), None)
+        runner.act(np.array([[5.0]]))
+        limited.append(limited[-1] + 0.5 * (float(runner.states[0, 0]) + load - limited[-1]))
+    assert max(limited[:200]) < 3 and 2.9 < limited[200] < 3 and 2.9 < limited[-1] < 3
+
+
+@pytest.mark.parametrize(("correction", "grows"), [(2.5, False), (-2.5, False), (2.4, True)])
+def test_a_correction_at_its_bound_is_saturated(correction, grows):
+    stages = make_stages(EnvironmentConfig(base_controller="test_trim:steady"), Goals((BY_SET_POINT,)))
+    states, base = stages.start(1), np.array([[5.0]])
+    for _ in range(50):
+        decision = Decision(stages.observe(states, np.array([[4.0, 5, 0]]), base), base)
+        _, states = stages.act(states, np.array([[correction]]), decision)
+    assert (states[0, 0] > 0) == grows
 
 
 def in_c(folder, export):
@@ -72,9 +99,10 @@ def in_c(folder, export):
     library = ctypes.CDLL(folder / "p.so")
     assert library.policy_self_test() == 0
 
-    def act(observation, state):
+    def act(observation, base, state):
         action = np.zeros((1, 3))
-        assert library.policy_act(observation.ctypes, action.ctypes, state.ctypes) == 0
+        arguments = [array.ctypes for array in (observation, action, state, base) if array is not None]
+        assert library.policy_act(*arguments) == 0
         return action
 
     return act
@@ -84,30 +112,34 @@ def in_onnx(folder, export):
     write_export(export(folder / "p.onnx"))
     session = pytest.importorskip("onnxruntime").InferenceSession(folder / "p.onnx")
 
-    def act(observation, state):
-        actions, *_, state[:] = session.run(None, {"observations": observation, "state": state})
+    def act(observation, base, state):
+        given = [array for array in (observation, state, base) if array is not None]
+        names = [one.name for one in session.get_inputs()]
+        actions, *_, state[:] = session.run(None, dict(zip(names, given, strict=True)))
         return actions
 
     return act
 
 
 @pytest.mark.parametrize("form", [in_c, pytest.param(in_onnx, marks=pytest.mark.extended)])
-def test_exports_trim_alike(form, tmp_path):
+@pytest.mark.parametrize("settings", [{}, {"base_controller": "test_trim:steady", "max_correction": 0.05}])
+def test_exports_trim_alike(form, settings, tmp_path):
     second = Tracking(2, None, -1.0, 1.0, (0.0, 0.0, -1.0), rate=0.1, largest_trim=0.5)
-    config = schema.build(TrainConfig, {"history": 2, "max_action_change": (4.0,), "hidden": (8,)})
-    stages = make_stages(config.environment, Goals((BY_SET_POINT, second), (Limit(0, -np.inf, 1.5, 1, 0),)), actions=3)
+    config = schema.build(TrainConfig, {"history": 2, "max_action_change": (4.0,), "hidden": (8,)} | settings)
+    stages = make_stages(config.environment, Goals((BY_SET_POINT, second), (Limit(0, -np.inf, 1.5, 1, 1),)), actions=3)
     policy = algorithm_class("ppo").make_actor(config, stages.observations, stages.actions, torch.Generator())
     for parameter in policy.requires_grad_(False).parameters():
         parameter.normal_(0, 0.3, generator=torch.Generator().manual_seed(parameter.numel()))
     act = form(tmp_path, lambda out: Export(out, config, policy, stages))
     runner = StageRunner(stages, 1)
     network = NetworkController(policy, stages.actions)
+    base = steady(None)[None] if settings else None
     is_growing = []
     for observation in np.random.default_rng(0).normal([0, 1, 0], 2, (150, 1, 3)):
         before = runner.states.copy()
         state = before.copy()
         expected = runner.act(stages.actions.decode(network.choose(runner.observe(observation, None))))
-        np.testing.assert_allclose(act(observation, state), expected, atol=1e-4)
+        np.testing.assert_allclose(act(observation, base, state), expected, atol=1e-4)
         np.testing.assert_allclose(state, runner.states, atol=1e-4)
         is_growing.append(runner.states[0, stages.trim.columns][0] > before[0, stages.trim.columns][0])
     assert 10 < sum(is_growing) < 100

@@ -166,11 +166,19 @@ def test_the_draft_has_the_real_names_and_runs_once_it_has_a_reward(version):
     Path("task.toml").write_text(draft)
     with pytest.raises(ConfigError, match="reward is missing"):
         load_task(Path("task.toml"))
-    Path("task.toml").write_text(re.sub(r'(?m)^# (?=(\w+|".*") = [^\[]*(#|$))(?!file|start)', "", draft))
+    Path("task.toml").write_text(re.sub(r'(?m)^# (?=(\w+|".*") = [^\[]*(#|$))(?!file|start|.*SET_POINT)', "", draft))
     task = load_task(Path("task.toml"))
     assert task.parameters["pulse time"] == 1e9
     assert task.file.timing.total_s == 20
     assert np.allclose(play(task, [[1, 0]])[0], [[1], [1]])
+
+
+def test_the_drafts_goals_stand_in_for_a_reward():
+    write_fmu("tank.fmu", 2)
+    draft = re.sub(r"(?m)^# (?=\[track|\[limits|level =)", "", inspect.draft_task(Path("tank.fmu")))
+    Path("task.toml").write_text(draft.replace("SET_POINT", "1").replace("[LOW, HIGH]", "[0, 2]"))
+    goals = load_task(Path("task.toml")).goals
+    assert goals.tracked[0].constant == 1 and goals.limits[0].high == 2
 
 
 def test_inspect_refuses_what_is_no_plant():

@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 from gala_mpi.files import first_line, regular_file
 from gala_mpi.plants.formula import as_written
-from gala_mpi.plants.plant import Variable, as_key, joined, quoted
+from gala_mpi.plants.plant import Variable, as_key, goal_lines, joined, quoted
 from gala_mpi.plants.task_file import TASK_FORMAT
 from gala_mpi.text_files import excerpt
 
@@ -280,8 +280,11 @@ def _observations(archive: Archive) -> Iterator[str]:
 
 
 def _reward(archive: Archive) -> Iterator[str]:
-    signal = as_written(next(iter(_observed(archive)), "signal"))
+    name = next(iter(_observed(archive)), "signal")
+    signal = as_written(name)
     yield f"# reward = {quoted(f'-abs({signal} - 1)')}  # TODO: a formula, evaluated at the end of each period"
+    yield ""
+    yield from goal_lines(name)
 
 
 def _actions(archive: Archive) -> Iterator[str]:

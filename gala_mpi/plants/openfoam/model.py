@@ -70,7 +70,18 @@ from gala_mpi.plants.openfoam.foam_file import (
 )
 from gala_mpi.plants.openfoam.sensors import read_head, read_sensors, redirections
 from gala_mpi.plants.openfoam.simulation import CONTROL_DICT, Coupling, FoamPlant, Programs, Start, solver_command
-from gala_mpi.plants.plant import TIME, Plant, PlantFailedError, PlantModel, Timing, Variable, as_key, joined, quoted
+from gala_mpi.plants.plant import (
+    TIME,
+    Plant,
+    PlantFailedError,
+    PlantModel,
+    Timing,
+    Variable,
+    as_key,
+    goal_lines,
+    joined,
+    quoted,
+)
 from gala_mpi.plants.sections import ExistingPath, Section, Text, as_number, one_or_several, read_section, wrong
 from gala_mpi.plants.task_file import TASK_FORMAT
 
@@ -117,6 +128,8 @@ def _head(controls: Dictionary, snapshot: Snapshot) -> Iterator[str]:
     yield '# observe = ["SENSOR"]  # TODO: sensors from below, or formulas'
     yield '# reward = "-abs(SENSOR)"  # TODO: a formula, evaluated at the end of each period'
     yield '# fail_when = "abs(SENSOR) > 1000"  # ends an episode before the solver overflows'
+    yield ""
+    yield from goal_lines("SENSOR")
     yield ""
     yield "[actions]  # TODO: [low, high] for each actuator that the policy sets"
     yield "# ACTUATOR = [-1, 1]"
