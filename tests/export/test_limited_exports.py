@@ -1,7 +1,6 @@
 """Each export keeps the rate limit to the last bit when it is executed, and acts as `predict` does."""
 
 import ctypes
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ from solver_programs import STRICT
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.evaluation.api import TrainedPolicy
+from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.export.command import write_export
 from gala_mpi.export.destination import Export
@@ -55,7 +55,7 @@ class Limited:
         for values in tensors.values():
             if values.shape[1:] == shown[0].shape:
                 values[:, spaces[0].shape[0] :] *= 1e-6 if case == "doubles" else 1e-3
-        learned = SimpleNamespace(name="", update=1, tensors=tensors)
+        learned = Learned("", 1, tensors, np.zeros((3, 0)))
         self.policy = make_again(config, *spaces, learned)
         trained = TrainedPolicy(self.policy, stages, ("", learned), masked=False, seed=0)
         seen.seed(0)

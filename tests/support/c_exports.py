@@ -3,7 +3,6 @@
 import io
 import subprocess
 from functools import partial
-from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -12,6 +11,7 @@ from gymnasium.spaces import Box, Dict, Discrete, MultiBinary, MultiDiscrete
 from gala_mpi.control.stages import Stages
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.evaluation.api import TrainedPolicy
+from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.export import program as torch_formats
 from gala_mpi.export.command import write_export
@@ -71,9 +71,7 @@ def exported(folder, seen, taken, given, seed=0):
     rows = np.array([observations.encode(seen.sample()).ravel()[observations.numbers] for _ in range(2)], float)
     if history:
         rows = np.hstack([rows, np.outer([-1, 2], rng.uniform(0.5, 2, history.layout.size - rows.shape[1]))])
-    learned = SimpleNamespace(
-        name="", update=1, tensors=tensors, moments=np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)])
-    )
+    learned = Learned("", 1, tensors, np.array([0 * rows[0] + 1, rows.mean(0), rows.var(0)]))
     policy = make_again(config, observations, actions, learned)
     write_export(Export(folder / "p.c", config, policy, stages, prefix="Jet"))
     source, masked = (folder, learned, None), "action_masks" in given

@@ -62,7 +62,7 @@ def test_the_end_of_a_process_is_an_error_within_and_its_own_without() -> None:
 @pytest.mark.parametrize(("given", "exit_code"), [(9, 9), (-1, 255), (0, 1), (256, 1)])
 def test_a_watchdog_ends_a_process_that_is_within(given: int, exit_code: int) -> None:
     code = (
-        "import threading, time; from gala_mpi.user_code import user_code; import os\n"
+        "import threading, time; from gala_mpi.user_code import UserCode; import os\n"
         "with UserCode(lambda: 'x'):\n"
         f"    threading.Thread(target=lambda: os._exit({given})).start()\n"
         "    time.sleep(60)\n"

@@ -418,6 +418,7 @@ def test_between_gpus_that_are_not_nvidias_messages_take_no_way_of_their_own(mon
     for name in ("gpus_present", "torch_devices"):
         monkeypatch.setattr(gpu_checks, name, lambda *_: 1)
     monkeypatch.setattr(gpu_checks, "gpu_kernel_error", lambda _: None)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
     monkeypatch.setattr(torch.version, "hip", "6.4")
     assert gpu_checks.assigned_gpu(0) is None
 
