@@ -18,6 +18,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import multiprocessing
 import os
 import shutil
 import signal
@@ -33,10 +34,13 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import h5py
+import numpy as np
 import torch
 from harness.host import launcher, machine
-from throughput import on_all_cores
 from timed_run import read
+
+from gala_mpi.envs.making import make_simulators
+from gala_mpi.settings import EnvironmentConfig
 
 QUERIED = ("utilization.gpu", "memory.used", "power.draw")
 NAMED = ("utilisation_percent", "memory_mib", "power_w")
@@ -147,6 +151,27 @@ def shown(number: float | None, unit: str) -> str:
     return f"{'-' if number is None else f'{number:,.0f}'} {unit}".rjust(12)
 
 
+def emulators_on_core(game: str, core: int, simulators: int = 16, seconds: float = 5) -> float:
+    """Return the steps a second that one core's simulators take at random actions."""
+    os.sched_setaffinity(0, {core})
+    made = make_simulators(EnvironmentConfig(env=game, simulators=simulators), 1)
+    generator = np.random.default_rng(0)
+    steps = 0
+    made.reset(0)
+    begin = time.perf_counter()
+    while time.perf_counter() - begin < seconds:
+        made.step(generator.integers(made.actions.choices, size=(simulators, 1)))
+        steps += simulators
+    return steps / (time.perf_counter() - begin)
+
+
+def emulators_on_all_cores(game: str) -> float:
+    """Return the steps a second of simulators that run on all cores at once."""
+    cores = os.sched_getaffinity(0)
+    with multiprocessing.get_context("spawn").Pool(len(cores)) as pool:
+        return sum(pool.starmap_async(emulators_on_core, [(game, core) for core in cores]).get(timeout=300))
+
+
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -183,7 +208,7 @@ def main() -> None:
 
     if not args.no_emulators:
         game = "CartPole-v1" if args.dry_run else args.env
-        settings["emulators_frames_per_s"] = FRAMES_A_STEP * sum(on_all_cores("--emulator", game, "--simulators", "16"))
+        settings["emulators_frames_per_s"] = FRAMES_A_STEP * emulators_on_all_cores(game)
         print(f"the simulators alone, on all cores: {settings['emulators_frames_per_s']:,.0f} frames/s")
         write()
     print(

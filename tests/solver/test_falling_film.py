@@ -18,7 +18,8 @@ from gala_mpi.envs.solvers.process import SolverProcess
 
 pytestmark = pytest.mark.extended
 # In place of the page's budget. Each simulator costs as much as ten episodes before its first.
-SMALL = {"train": "--total-steps 1024 --simulators 2", "eval": "--episodes 2 --simulators 1"}
+# The page's budget makes auto choose PPO, and this small one would not.
+SMALL = {"train": "--algorithm ppo --total-steps 1024 --simulators 2", "eval": "--episodes 2 --simulators 1"}
 
 
 @pytest.fixture
