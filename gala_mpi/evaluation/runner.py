@@ -144,7 +144,7 @@ class JobRunner:
             warn("%s", warning)
         for warning in compare_signals(simulators.chain.signals, run, "env") if run else ():
             warn("%s", warning)
-        if run and environment.base_controller:
+        if run and environment.base_controller and self._rank == 0:
             check_unedited(run, environment.base_controller)
 
         spaces = simulators.observations, simulators.actions
