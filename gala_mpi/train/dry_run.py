@@ -20,7 +20,7 @@ from gala_mpi.envs.simulators import Simulators
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
 from gala_mpi.gossip.effective_neighbours import effective_neighbours
-from gala_mpi.gossip.topology import AUTO, called, chosen, find_relay_group, make_topology
+from gala_mpi.gossip.topology import AUTO, called, chosen, find_relay_group, make_topology, topology_warning
 from gala_mpi.runs.datasets.description import Spaces
 from gala_mpi.runs.outcome import counted_steps
 from gala_mpi.settings import TrainConfig
@@ -170,4 +170,6 @@ def _opening_lines(config: TrainConfig, ranks: int, agents: int) -> list[str]:
     elsewhere = chosen(ranks, ["first"] + ["second"] * (ranks - 1))
     if config.exchange.topology == AUTO and elsewhere != topology.name:
         exchange += f"; {elsewhere} if several nodes have several ranks each"
+    if warning := topology_warning(topology):
+        lines.append(f"warning: {warning}")
     return [exchange, *lines]

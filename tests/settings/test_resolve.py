@@ -263,6 +263,7 @@ def test_a_rate_is_not_called_ignored_where_a_relay_or_the_critic_goes_by_it(mor
     ("args", "said"),
     [
         ("--preset gala-atari", "exchange: gossip over topology ring\n"),
+        ("--preset gala-atari", "warning: a ring of 32 ranks mixes slowly"),
         ("--preset classic-a2c", "topology one-peer-exponential (auto); hierarchical if"),
         ("--preset atari", "learning rate 0.004 (--learning-rate-max holds it below 0.00792)"),
     ],
