@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 import re
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -91,6 +92,8 @@ def is_unseeded(env: Any) -> bool:
 
 # By the id of each innermost environment: that object, which keeps the id taken.
 _claimed: weakref.WeakKeyDictionary[VectorEnv[Any, Any, Any], dict[int, object]] = weakref.WeakKeyDictionary()
+# Groups of simulators are made and rebuilt side by side, in threads. Each of those reads and writes `_claimed`.
+_claiming = threading.Lock()
 
 
 def claim(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
@@ -100,12 +103,13 @@ def claim(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
     it.
     """
     core = [env, *iterate_layers(env)][-1]
-    if any(id(core) in held for other, held in _claimed.items() if not other.closed):
-        raise SimulatorError(
-            f"two simulators got the same {type(core).__name__} object, and would step each other's episodes; the "
-            "factory must construct a new environment in each call, unlike `lambda: env`"
-        )
-    _claimed.setdefault(vector, {})[id(core)] = core
+    with _claiming:
+        if any(id(core) in held for other, held in _claimed.items() if not other.closed):
+            raise SimulatorError(
+                f"two simulators got the same {type(core).__name__} object, and would step each other's episodes; the "
+                "factory must construct a new environment in each call, unlike `lambda: env`"
+            )
+        _claimed.setdefault(vector, {})[id(core)] = core
 
 
 def release(env: object, vector: VectorEnv[Any, Any, Any]) -> None:
