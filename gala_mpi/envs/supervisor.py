@@ -343,6 +343,8 @@ class Supervisor:
             for vector, first, (observations, info) in zip(groups, firsts, begun, strict=True):
                 if self.restarts.limit:
                     self.restarts.after_reset(vector, first, observations, info)
+                elif "failures" in info:
+                    raise info["failures"][0].error
         return begun
 
     def step(
@@ -366,6 +368,9 @@ class Supervisor:
             broken = self.restarts.after_step(vector, first, stepped) if self.restarts.limit else ()
         if "ended" in stepped[4] and "late_reset" not in stepped[4]:
             return stepped, sorted(self._defer_failures(vector, group, first, stepped, stand_ins).union(broken))
+        if not self.restarts.limit and vector.tolerant and "failures" in stepped[4]:
+            # Nothing has written the rows of a failed simulator.
+            raise stepped[4]["failures"][0].error
         return stepped, broken
 
     def _defer_failures(

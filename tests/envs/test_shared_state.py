@@ -83,6 +83,12 @@ class Switch(Level):
     action_space = Discrete(2)
 
 
+class Failing(Level):
+    def __init__(self, call):
+        super().__init__()
+        setattr(self, call, lambda *_, **__: 1 / 0)
+
+
 def made(name, *kwargs, options=None, **settings):
     config = EnvironmentConfig(f"test_shared_state:{name}", env_kwargs=kwargs, **{"simulators": 2} | settings)
     return closing(make_simulators(config, 2, **options or {}))
@@ -153,6 +159,13 @@ def test_neither_the_trial_nor_the_search_for_masks_changes_a_bit(name, noise):
         ) as simulators:
             found.append(observations(simulators))
     assert (found[0] == found[1]).all()
+
+
+@pytest.mark.parametrize("call", ["reset", "step"])
+def test_the_unwritten_rows_of_a_failed_simulator_are_no_evidence(call, monkeypatch):
+    monkeypatch.setattr("gala_mpi.envs.making._stand_apart", lambda *_: True)
+    with made("Failing", f"call={call}") as simulators:
+        assert not simulators.isolated
 
 
 def test_the_trial_leaves_no_files(tmp_path):

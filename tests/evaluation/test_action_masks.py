@@ -2,6 +2,7 @@
 
 import csv
 import math
+from contextlib import closing
 
 import numpy as np
 import onnxruntime
@@ -115,8 +116,8 @@ def test_agents_are_evaluated_recorded_and_exported(runs, tmp_path, monkeypatch,
 
 @pytest.mark.parametrize(("argument", "said"), [("stuck=true", "allows no action"), ("source=no", "without an action")])
 def test_a_useless_mask_names_its_simulator(argument, said):
-    with pytest.raises(SimulatorError, match=f"simulator 0 .*{said}"):
-        simulators_of(argument).reset(0)
+    with closing(simulators_of(argument)) as simulators, pytest.raises(SimulatorError, match=f"simulator 0 .*{said}"):
+        simulators.reset(0)
 
 
 def test_continuous_actions_have_no_masks():
