@@ -111,7 +111,8 @@ def test_a_fault_gives_one_line(probe, tmp_path, command, said):
         simulators.step(STILL)
         simulators.step(STILL)
     assert "\n" not in str(caught.value)
-    assert len(os.listdir("/proc/self/fd")) <= open_files  # noqa: PTH208
+    still_open = [os.path.realpath(f"/proc/self/fd/{number}") for number in os.listdir("/proc/self/fd")]  # noqa: PTH208
+    assert len(still_open) <= open_files, still_open
 
 
 def test_a_program_that_never_connects_is_refused_at_the_deadline(tmp_path):
