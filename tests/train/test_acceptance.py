@@ -104,8 +104,9 @@ def accept():
 
     def train(out, **given):
         small = {"total_steps": 200, "budget": "per-rank", "hidden": (8,), "algorithm": "auto", "replay_ratio": 1}
-        # A lone simulator would get a worker for each controller, which takes longer.
-        return gala_mpi.train("test_acceptance:Valve", out=out, simulators=2, **small | given).verdict
+        # A lone simulator would get a worker for each controller, which takes longer. The ranks go in step, so that
+        # neither sends a spoilt policy before the other has saved its own.
+        return gala_mpi.train("test_acceptance:Valve", out=out, simulators=2, max_staleness=0, **small | given).verdict
 
     assert train("good", baseline=[lambda observation: [0.1]]) == "accepted"
     assert train("spoilt", callbacks=Spoiler()) == "accepted"
@@ -120,7 +121,7 @@ def accept():
 def test_the_ranks_test_the_policy_within_the_share_and_the_run_keeps_the_better_one(one_mpi, tmp_path):
     shutil.copy(__file__, tmp_path)
     done = one_mpi.run(2, "-c", "import test_acceptance; test_acceptance.accept()", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     good, spoilt, _, short, torn = (text.rstrip() for text in re.split(r"(?m)^gala-mpi ", done.stdout)[1:])
     assert good.splitlines()[-1].startswith("verdict: accepted, since the policy is ahead of zero and ")
     assert 50 < int(re.search(r"(\d+) steps beyond the budget", good)[1]) <= 100

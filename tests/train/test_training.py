@@ -281,19 +281,39 @@ def test_zero_staleness_mixes_at_every_update(mpi: Mpi, once: Once) -> None:
         np.testing.assert_array_equal(table["messages_mixed"], table["update"])
 
 
+# A rollout of the last rank takes ten times as long. Ranks that need not wait for each other take turns by a clock that
+# counts rollouts, since a busy machine may not give them equal shares of its cores.
 SLOW = """
 import time
+from pathlib import Path
 from mpi4py import MPI
+from gala_mpi.cli import train as command
 from gala_mpi.learning.rollout import collector as rollout
-collect = rollout.Collector.collect
+rank, costs = MPI.COMM_WORLD.rank, (1, 1, 10)
+collect, run, tallies = rollout.Collector.collect, command.run, []
+def start(args, *more):
+    take_turns = "shared" in args and "allreduce" not in args
+    tallies[:] = [Path(f"{args[-1]}.{other}") for other in range(3) if take_turns]
+    for tally in tallies:
+        tally.touch()
+    return run(args, *more)
+def is_my_turn():
+    made = [tally.stat().st_size for tally in tallies]
+    clocks = [count * cost for count, cost in zip(made, costs)]
+    return clocks[rank] == min(clocks) or 64 * sum(made) >= 6_000
 def slow(self):
-    if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1:
-        begin = time.perf_counter()
-        rollout_made = collect(self)
-        time.sleep(9 * (time.perf_counter() - begin))
-        return rollout_made
-    return collect(self)
-rollout.Collector.collect = slow
+    begin = time.perf_counter()
+    if tallies:
+        while not is_my_turn():
+            assert time.perf_counter() < begin + 200, "another rank waits, or has ended before the budget"
+            time.sleep(0.002)
+        with tallies[rank].open("a") as tally:
+            tally.write(".")
+        return collect(self)
+    rollout_made = collect(self)
+    time.sleep((costs[rank] - 1) * (time.perf_counter() - begin))
+    return rollout_made
+rollout.Collector.collect, command.run = slow, start
 """
 # Budget, exchange, and the bound of staleness.
 SLOWED = [
