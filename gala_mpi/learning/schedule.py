@@ -13,18 +13,27 @@ MOST_CRITIC_SCALING = 2.0
 FALLING_SHARE = {"linear": 1.0, "cooldown": 0.2}
 
 
-def learning_rate(config: TrainConfig, ranks: float) -> float:
-    """Return the learning rate of a run in which the given number of `ranks` counts."""
+def learning_rate(config: TrainConfig, ranks: float, group_size: int = 1) -> float:
+    """Return the learning rate of a job, before its warm-up and decay.
+
+    Args:
+        config: The settings of a rank.
+        ranks: The number of ranks that still take part.
+        group_size: The ranks that relay gradients among each other. They count as one.
+    """
     learner = config.learner
-    if learner.learning_rate_scaling == "none":
+    scaling, exchange = learner.learning_rate_scaling, config.exchange.exchange
+    if scaling == "none":
         return learner.learning_rate
-    rate = learner.learning_rate * math.sqrt(config.environment.simulators * ranks / REFERENCE_SIMULATORS)
-    if learner.learning_rate_scaling == "ranks":
-        optimisers = min(ranks, MOST_RANKS) if config.exchange.exchange == "gossip" else 1.0
-        rate = learner.learning_rate * math.sqrt(optimisers)
-    if learner.learning_rate_scaling == "linear" and config.exchange.exchange == "gossip":
+    sharing = 1.0 if exchange == "none" else max(ranks, 1)
+    rate = learner.learning_rate
+    if scaling == "ranks":
+        sharing = max(min(sharing, MOST_RANKS) / group_size, 1)
+    else:
+        rate *= math.sqrt(config.environment.simulators * sharing / REFERENCE_SIMULATORS)
+    if exchange == "gossip" and scaling != "sqrt":
         # A rank divides its gradient by its own noise. That is sqrt(ranks) times the noise of an all-reduce's gradient.
-        rate *= math.sqrt(ranks)
+        rate *= math.sqrt(sharing)
     return min(rate, max(learner.learning_rate_max or math.inf, learner.learning_rate))
 
 
@@ -35,26 +44,12 @@ def critic_factor(config: TrainConfig, rate: float) -> float:
 
 
 def is_limited(config: TrainConfig, ranks: int) -> bool:
-    """Return whether a lower base rate would give the same scaled ones. False if topology or relay decide that."""
+    """Return whether a lower base rate would give the same scaled ones. False if the relay may decide that."""
     learner = config.learner
-    if learner.learning_rate_scaling == "effective" or config.exchange.exchange == "none" or config.relays(ranks):
+    if config.relays(ranks) or "relay_gradients" in learner.from_spaces:
         return False
-    if "relay_gradients" in learner.from_spaces or critic_factor(config, learning_rate(config, ranks)) > 1:
-        return False
-    return learner.learning_rate < learning_rate(config, ranks) == learner.learning_rate_max
-
-
-def rate_of_share(config: TrainConfig, size: int, counted: float, share: float, group_size: int = 1) -> float:
-    """Return the learning rate while only some ranks take part.
-
-    Args:
-        config: The run's settings.
-        size: The number of ranks at the start.
-        counted: The most ranks that count towards the rate.
-        share: The share of the ranks that still takes part.
-        group_size: The ranks of a relay group, which count as one.
-    """
-    return learning_rate(config, min(max(share * size / group_size, 1), counted))
+    rate = learning_rate(config, ranks)
+    return critic_factor(config, rate) <= 1 and learner.learning_rate < rate == learner.learning_rate_max
 
 
 def scheduled(first: float, last: float | None, progress: float) -> float:

@@ -43,12 +43,12 @@ class SharedSettings:
     32 steps (A2C: 5); from there the batch grows."""
     learning_rate: float = 7e-4
     """Base learning rate, which --learning-rate-scaling adjusts to the size of the job."""
-    learning_rate_scaling: Literal["sqrt", "linear", "effective", "ranks", "none"] = "sqrt"
+    learning_rate_scaling: Literal["sqrt", "linear", "ranks", "none"] = "sqrt"
     """Leave this to the preset. ranks: the rule for gossip, which multiplies the learning rate by the square root of
     the number of ranks, up to 64; none: use the rate as it is. For Atari's presets, sqrt: multiply by sqrt(n / 16),
     where n counts the simulators of all ranks that share what they learn, as the GALA paper does; linear: multiply by
-    that and by the root of the ranks that gossip. effective, which no preset uses: as sqrt, but n counts only the
-    topology's effective neighbours. Under gossip a scaled rate falls when ranks are lost or have finished."""
+    that and by the root of the ranks that gossip. Under gossip a scaled rate falls when ranks are lost or have
+    finished."""
     learning_rate_max: float | None = None
     """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"

@@ -124,11 +124,12 @@ ADDITIONS = (
     (4, ADDED_IN_FORMAT_5),
 )
 # Values before format 5, by section and name, and what takes their place. The first two were defaults that lost work.
-REPLACED = {
-    ("record", "checkpoint_every_s"): (300.0, None),
-    ("environment", "max_env_restarts"): (0, None),
-    ("learner", "learning_rate_scaling"): ("sqrt-all", "sqrt"),
-}
+REPLACED = (
+    ("record", "checkpoint_every_s", 300.0, None),
+    ("environment", "max_env_restarts", 0, None),
+    ("learner", "learning_rate_scaling", "sqrt-all", "sqrt"),
+    ("learner", "learning_rate_scaling", "effective", "sqrt"),
+)
 # Settings that stored runs may have, and that no longer exist.
 REMOVED = ("clip_range_scaling",)
 
@@ -150,7 +151,7 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
         for title, values in added.items() if version <= last_without else ():
             if isinstance(section := sections.get(title, {}), dict):
                 sections[title] = values | section
-    for (title, name), (old, new) in REPLACED.items() if version < 5 else ():
+    for title, name, old, new in REPLACED if version < 5 else ():
         if isinstance(section := sections.get(title), dict) and section.get(name) == old:
             section[name] = new
     return sections

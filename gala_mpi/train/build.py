@@ -19,12 +19,11 @@ from gala_mpi.envs.kinds.registry import find_kind
 from gala_mpi.envs.making import MakeEnv, condition_lines
 from gala_mpi.envs.simulators import Simulators
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.gossip.effective_neighbours import effective_neighbours
 from gala_mpi.gossip.exchange import Exchange
 from gala_mpi.learning.algorithm import Context, algorithm_class
 from gala_mpi.learning.policies.networks import Model
 from gala_mpi.learning.policies.normalisation import NormalisedSimulators, change_environment, shared_moments
-from gala_mpi.learning.schedule import rate_of_share
+from gala_mpi.learning.schedule import learning_rate
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks, on_first_rank
 from gala_mpi.mpi.waiting import Watchdog
 from gala_mpi.mpi.window import library_version
@@ -64,7 +63,7 @@ from gala_mpi.train.rank_state import Position, RankDeadlines, StartingPoint, St
 from gala_mpi.train.recording import Journal, Metrics, RankRecorder, package_versions
 from gala_mpi.train.resources import GaugedDevice, Gauges, gpu_uuid, gpus, host, processors
 from gala_mpi.train.resume import find_resumption, resume, warm_start
-from gala_mpi.train.scaling import describe, ranks_that_count
+from gala_mpi.train.scaling import describe
 from gala_mpi.train.signals import StopRequest
 from gala_mpi.train.simulators import OpenedSimulators, open_simulators, store_description, warn_of_spaces
 from gala_mpi.train.stop_rule import StopRule, UpdateMonitor
@@ -236,14 +235,13 @@ def _build_around(
 
     # The algorithm, whose learning rate goes by the ranks that it learns with.
     group_size = peers.relay.size if peers.relay else 1
-    counted_ranks = ranks_that_count(config, comm.size, lambda: _effective_neighbours(comm, peers), group_size)
     context = Context(
         config=config,
         ranks=comm.size,
         model=model,
         simulators=normalised,
         statistics=statistics,
-        rate=lambda: rate_of_share(config, comm.size, counted_ranks, exchange.share, group_size),
+        rate=lambda: learning_rate(config, exchange.share * comm.size, group_size),
         peers=peers,
         loop=UpdateMonitor(
             position=position,
@@ -368,19 +366,13 @@ def _build_around(
             *start_lines,
             describe_devices(comm, device),
             *_describe_simulators(opened, info, comm.size),
-            *describe(config, comm.size, counted_ranks, simulators.agents, group_size),
+            *describe(config, comm.size, simulators.agents, group_size),
             *precision_lines,
             *storage_lines,
         ],
     )
     warnings = normalised.normaliser.warnings if isinstance(normalised, NormalisedSimulators) else None
     return trainer, [OutlierWarnings(warnings)] if warnings else []
-
-
-def _effective_neighbours(comm: Intracomm, peers: Communication) -> float:
-    """Count the ranks whose gradients reach this one. Only rank 0 computes it, as it takes the graph. Collective."""
-    topology = peers.exchange.topology
-    return float(comm.bcast(effective_neighbours(topology) if topology and comm.rank == 0 else 1))
 
 
 def _describe_simulators(opened: OpenedSimulators, info: RunInfo, ranks: int) -> list[str]:

@@ -19,7 +19,6 @@ from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.simulators import Simulators
 from gala_mpi.envs.spaces import Actions, Observations, Space
 from gala_mpi.errors import ConfigError, UsageError
-from gala_mpi.gossip.effective_neighbours import effective_neighbours
 from gala_mpi.gossip.topology import AUTO, called, chosen, find_relay_group, make_topology, topology_warning
 from gala_mpi.runs.datasets.description import Spaces
 from gala_mpi.runs.outcome import counted_steps
@@ -31,7 +30,7 @@ from gala_mpi.settings.schema import STORED, as_text, flat_values
 from gala_mpi.settings.sections import MLP, NETWORKS
 from gala_mpi.train.auto import choose_again, find_unsuited, read_run
 from gala_mpi.train.configure import Resolution, ignored
-from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces, ranks_that_count
+from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 
@@ -160,11 +159,10 @@ def _table(resolution: Resolution, ranks: int) -> list[str]:
 def _opening_lines(config: TrainConfig, ranks: int, agents: int) -> list[str]:
     """Return the first lines of the run, if all ranks are on one node."""
     group_size = len(find_relay_group(0, [0] * ranks)) if config.relays(ranks) and config.run.device != "cuda" else 1
-    topology = make_topology(config.exchange.topology, ranks)
-    counted = ranks_that_count(config, ranks, lambda: effective_neighbours(topology), group_size)
-    lines = describe(config, ranks, counted, agents, group_size)
+    lines = describe(config, ranks, agents, group_size)
     if config.exchange.exchange != "gossip" or ranks == 1:
         return lines
+    topology = make_topology(config.exchange.topology, ranks)
     exchange = f"exchange: gossip over topology {called(config.exchange.topology, topology)}"
     # Any placement of several ranks a node on several nodes gives the same choice.
     elsewhere = chosen(ranks, ["first"] + ["second"] * (ranks - 1))

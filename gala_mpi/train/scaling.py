@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 from gymnasium import spaces
 
 from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
-from gala_mpi.learning.schedule import MOST_RANKS, learning_rate
+from gala_mpi.learning.schedule import learning_rate
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
 from gala_mpi.settings.resolve import SHORT_LAMBDA, default_lambda, round_simulators
@@ -107,13 +106,12 @@ def _job_steps(config: TrainConfig, ranks: int, agents: int) -> int:
     return ranks * agents * config.environment.simulators * config.learner.rollout_steps
 
 
-def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, group_size: int = 1) -> list[str]:
+def describe(config: TrainConfig, ranks: int, agents: int = 1, group_size: int = 1) -> list[str]:
     """Return the lines that open a run's output: its batch, and its learner.
 
     Args:
         config: The settings of a rank.
         ranks: The number of learning ranks.
-        counted: The number of ranks by which the learning rate is scaled.
         agents: The agents of each simulator.
         group_size: The ranks that relay gradients among each other.
     """
@@ -126,9 +124,10 @@ def describe(config: TrainConfig, ranks: int, counted: float, agents: int = 1, g
     updates = math.ceil(config.run.total_steps / _job_steps(config, ranks, agents))
     batch = format_count(_job_steps(config, sharing, agents), "step")
 
-    rate = learning_rate(config, counted)
+    rate = learning_rate(config, ranks, group_size)
+    without_limit = replace(config, learner=replace(learner, learning_rate_max=None))
     features = [spec.name, f"learning rate {rate:.3g}"]
-    if rate < (unlimited := learning_rate(replace(config, learner=replace(learner, learning_rate_max=None)), counted)):
+    if rate < (unlimited := learning_rate(without_limit, ranks, group_size)):
         features[-1] += f" (--learning-rate-max holds it below {unlimited:.3g})"
     features += spec.describe(config, ranks, _job_steps(config, 1, agents))
     if config.interleaves(ranks):
@@ -194,20 +193,3 @@ def budget_warning(config: TrainConfig, ranks: int, agents: int = 1) -> str | No
         return None
     remedy = _smaller_batch(config, ranks, agents)
     return f"{problem}: raise --total-steps to at least {fewest * steps}{f', or {remedy}' if remedy else ''}"
-
-
-def ranks_that_count(config: TrainConfig, ranks: int, effective: Callable[[], float], group_size: int = 1) -> float:
-    """Return the number of ranks by which the learning rate is scaled.
-
-    Args:
-        config: The settings of a rank.
-        ranks: The number of learning ranks.
-        effective: Computes the topology's effective neighbours.
-        group_size: The ranks that relay gradients among each other. They count as one.
-    """
-    if group_size > 1:
-        return min(ranks, MOST_RANKS) / group_size
-    exchange = config.exchange.exchange
-    if exchange == "gossip" and config.learner.learning_rate_scaling == "effective":
-        return effective()
-    return 1.0 if exchange == "none" else float(ranks)

@@ -196,6 +196,14 @@ def test_a_run_of_format_2_or_3_keeps_its_settings_as_a_preset_and_when_requeued
     assert (now.environment, now.policy, now.learner) == (before.environment, before.policy, before.learner)
 
 
+@of_format_1
+@pytest.mark.parametrize("scaling", ["sqrt-all", "effective"])
+def test_a_run_whose_rule_for_the_rate_is_gone_resumes_with_the_papers(run, scaling):
+    stored = (ROOT / "tests/settings/stored/58a1182-atari.toml").read_text()
+    (run / "config.1.toml").write_text(stored.replace('"linear"', f'"{scaling}"'))
+    assert parse(["--resume", str(run)]).learner.learning_rate_scaling == "sqrt"
+
+
 def test_an_old_run_loses_no_work_by_its_old_defaults_and_as_a_preset_rounds_no_history(run):
     resumed = parse(["--resume", str(run)])
     assert resumed.environment.max_env_restarts is resumed.record.checkpoint_every_s is None

@@ -5,8 +5,7 @@ from scaled_runs import configured, table
 from several import train_all
 
 from gala_mpi.gossip.topology import find_relay_group
-from gala_mpi.learning.schedule import critic_factor, learning_rate, rate_of_share
-from gala_mpi.train.scaling import ranks_that_count
+from gala_mpi.learning.schedule import critic_factor, learning_rate
 
 RACING = """
 import numpy as np
@@ -57,12 +56,12 @@ def test_teams_divide_each_node_evenly(nodes, sizes):
 )
 def test_rates_go_by_the_teams(ranks, team, actor, critic):
     config = configured("", ranks)
-    rate = learning_rate(config, ranks_that_count(config, ranks, float, team))
+    rate = learning_rate(config, ranks, team)
     assert (1000 * rate, 1000 * rate * critic_factor(config, rate)) == pytest.approx((actor, critic))
 
 
 def test_the_rate_follows_the_teams_that_are_left():
-    rates = [rate_of_share(configured("", 32), 32, 4, share, 8) for share in (1, 0.25, 0.1)]
+    rates = [learning_rate(configured("", 32), 32 * share, 8) for share in (1, 0.25, 0.1)]
     assert rates == pytest.approx([0.002, 0.001, 0.001])
 
 

@@ -187,7 +187,7 @@ def test_auto_chooses_a_topology_says_and_records_it_and_chooses_anew_for_anothe
     one_mpi: Mpi, tmp_path: Path
 ) -> None:
     run = tmp_path / "run"
-    args = (*COMMAND, "--learning-rate-scaling", "effective", "--simulators", "4")
+    args = (*COMMAND, "--simulators", "4")
     done = one_mpi.run(9, *args, "--total-steps", "18_000", "--out", str(run), timeout_s=240)
     assert done.returncode == 0, done.stderr
     assert "gossip over topology one-peer-exponential (auto)" in done.stdout and "a ring of" not in done.stderr
@@ -219,40 +219,6 @@ def test_a_long_ring_is_warned_of_once_at_the_start(one_mpi: Mpi, tmp_path: Path
     done = one_mpi.run(2, "-c", SHORT_RING, *args, "--topology", "ring")
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("a ring of 2 ranks mixes slowly") == 1
-
-
-RATES = """
-from dataclasses import replace
-from mpi4py import MPI
-from gala_mpi.settings import ExchangeConfig, LearnerConfig, TrainConfig
-from gala_mpi.gossip.topology import make_topology
-from gala_mpi.learning.schedule import learning_rate
-from gala_mpi.train.scaling import ranks_that_count
-from gala_mpi.gossip.effective_neighbours import effective_neighbours
-
-def rate(scaling, exchange, topology, most=None):
-    learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)
-    config = replace(TrainConfig(), learner=learner, exchange=ExchangeConfig(exchange=exchange))
-    counted = ranks_that_count(config, MPI.COMM_WORLD.size, lambda: effective_neighbours(topology))
-    return learning_rate(config, counted)
-
-ring, complete = make_topology("ring", 1024), make_topology("complete", 1024)
-found = [rate("none", "gossip", ring), rate("sqrt", "gossip", ring) ** 2, rate("sqrt", "none", None) ** 2]
-found += [rate("effective", "gossip", graph) ** 2 for graph in (ring, complete)]
-found += [rate("effective", exchange, None) ** 2 for exchange in ("allreduce", "none")]
-found += [rate("linear", exchange, ring) ** 2 for exchange in ("gossip", "allreduce", "none")]
-found += [rate("linear", "gossip", ring, most) for most in (3.0, 1.5, 0.5)]
-if MPI.COMM_WORLD.rank == 1:
-    print(" ".join(f"{rate:.2f}" for rate in found))
-"""
-
-
-def test_the_learning_rate_goes_by_all_ranks_or_by_those_that_a_rank_gains_from(one_mpi: Mpi) -> None:
-    """With as many simulators on a rank as the rate is for; 1,024 ranks are only said to be there."""
-    done = one_mpi.run(2, "-c", RATES)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.split()[:7] == ["1.00", "2.00", "1.00", "11.00", "1024.00", "2.00", "1.00"]
-    assert done.stdout.split()[7:] == ["4.00", "2.00", "1.00", "2.00", "1.50", "1.00"]
 
 
 @pytest.mark.extended

@@ -24,8 +24,8 @@ from gala_mpi.learning.a2c import actor_critic_loss
 from gala_mpi.learning.optimisers import OPTIMISERS
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.steps import Rollout
-from gala_mpi.learning.schedule import learning_rate, rate_of_share
-from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
+from gala_mpi.learning.schedule import learning_rate
+from gala_mpi.settings import EnvironmentConfig, ExchangeConfig, LearnerConfig, TrainConfig
 
 CONFIG = LearnerConfig(gamma=0.5, value_weight=0.25, entropy_weight=0.1)
 # A new optimiser is among them by itself.
@@ -307,23 +307,36 @@ def test_the_learning_rate_rises_to_the_scaled_one(
 
 
 @pytest.mark.parametrize(
-    ("scaling", "enough", "factor"),
+    ("scaling", "exchange", "ranks", "most", "rate"),
     [
-        ("sqrt", 1.0, 0.5),
-        ("effective", 1.0, 0.5),
-        ("effective", 0.5, 0.5**0.5),
-        ("effective", 0.1, 1.0),
-        ("none", 1.0, 1.0),
-        ("linear", 1.0, 0.25),
+        ("none", "gossip", 4, None, 1),
+        ("sqrt", "gossip", 4, None, 2),
+        ("sqrt", "allreduce", 4, None, 2),
+        ("sqrt", "none", 4, None, 1),
+        ("ranks", "gossip", 4, None, 2),
+        ("ranks", "gossip", 1024, None, 8),
+        ("ranks", "gossip", 0.5, None, 1),
+        ("ranks", "allreduce", 4, None, 1),
+        ("linear", "gossip", 4, None, 4),
+        ("linear", "allreduce", 4, None, 2),
+        ("linear", "none", 4, None, 1),
+        ("linear", "gossip", 4, 5.0, 4),
+        ("linear", "gossip", 4, 1.5, 1.5),
+        ("linear", "gossip", 4, 0.5, 1),
     ],
 )
-def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, enough: float, factor: float) -> None:
-    """But those that are left may be more still than a rank gains from."""
+def test_the_learning_rate_goes_by_the_ranks_that_share_what_they_learn(scaling, exchange, ranks, most, rate):
+    """Each rank has the 16 simulators that the base rate is for."""
+    learner = LearnerConfig(learning_rate=1.0, learning_rate_scaling=scaling, learning_rate_max=most)
+    assert learning_rate(TrainConfig(learner=learner, exchange=ExchangeConfig(exchange=exchange)), ranks) == rate
+
+
+@pytest.mark.parametrize(("scaling", "factor"), [("sqrt", 0.5), ("ranks", 0.5), ("none", 1.0), ("linear", 0.25)])
+def test_a_scaled_learning_rate_follows_the_ranks_that_are_there(scaling: Any, factor: float) -> None:
     config = LearnerConfig(learning_rate=1e-3, learning_rate_warmup=0, learning_rate_scaling=scaling)
-    whole = learning_rate(TrainConfig(learner=config), 40 * enough)
-    assert whole == pytest.approx({"none": 1e-3, "linear": 4e-2}.get(scaling, 1e-3 * (40 * enough) ** 0.5))
+    whole = learning_rate(TrainConfig(learner=config), 40)
     share = 1.0
-    learner = small_learner(config, lambda: rate_of_share(TrainConfig(learner=config), 40, 40 * enough, share))
+    learner = small_learner(config, lambda: learning_rate(TrainConfig(learner=config), 40 * share))
     assert learner.learning_rate(0.0) == whole
     share = 0.25
     assert learner.learning_rate(0.0) == pytest.approx(whole * factor)
