@@ -46,10 +46,16 @@ TOLD_EARLY = """
 scancel --batch --signal=USR1 "$SLURM_JOB_ID"
 while [[ -z "$warned" ]]; do pause 0.1; done
 """
-# Rank 1 is killed before it comes to MPI.
+# Rank 1 is killed before it comes to MPI. After a SIGKILL, srun drops the output that is still under way when the last
+# task ends. So the task of rank 0 outlasts its program, until all that this has said is in the job's log.
 KILLED_EARLY = """#!/bin/sh
-if [ "$1$SLURM_PROCID" = train1 ]; then kill -KILL $$; fi
-exec "$GALA_MPI_ENV/bin/gala-mpi" "$@"
+if [ "$1" != train ]; then exec "$GALA_MPI_ENV/bin/gala-mpi" "$@"; fi
+if [ "$SLURM_PROCID" = 1 ]; then kill -KILL $$; fi
+"$GALA_MPI_ENV/bin/gala-mpi" "$@"
+code=$? last="rank 0 of step $SLURM_STEP_ID has ended"
+echo "$last" >&2
+until grep -qF "$last" logs/*.log; do sleep 0.1; done
+exit $code
 """
 
 pytestmark = [
@@ -231,7 +237,8 @@ def test_a_rank_that_is_killed_before_mpi_starts_does_not_hold_the_allocation(si
     program.chmod(0o755)
     with (site.folder / "jobs" / "env.sh").open("a") as site_settings:
         site_settings.write('environment="" PATH="$PWD/bin:$GALA_MPI_ENV/bin:$PATH"\n')
-    job = site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_START_TIMEOUT_S="5", **REAL)
+    # Over UCX, rank 0 may fail or hang by its own stray bytes, before it comes to wait for rank 1.
+    job = site.train(*QUICK, GALA_MPI_LAUNCHER="srun", GALA_MPI_START_TIMEOUT_S="5", **REAL | OVER_LIBFABRIC)
     assert site.ends(job) != 0
     # A rank may be killed by chance, so there are three starts.
     assert site.log(job).count("error: MPI has not started within 5 s") == 3
