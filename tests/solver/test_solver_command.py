@@ -1,19 +1,25 @@
 """A program behind --env-command: values arrive intact, each fault gives one line, and no process stays."""
 
+import contextlib
+import gc
 import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
+from conftest import PATIENCE
 from gymnasium import Wrapper, spaces
 from solver_programs import assert_all_ended, built_probe, noted, probe_of_version
 from started_solvers import started
 
 from gala_mpi.envs.instance import current_instance
 from gala_mpi.envs.making import check_environment
+from gala_mpi.envs.workers import descendants
 from gala_mpi.errors import ConfigError
+from gala_mpi.mpi.waiting import wait_until
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.user_code import SimulatorError, provide, withdraw
 
@@ -80,6 +86,29 @@ def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe,
         assert simulators.reset(0)[:, 0].tolist() == [0, 1]
 
 
+def open_files():
+    """The descriptors of this process, each with what it leads to."""
+    found = set()
+    for link in list(Path("/proc/self/fd").iterdir()):
+        # That of the listing itself is closed by now.
+        with contextlib.suppress(FileNotFoundError):
+            found.add((link.name, str(link.readlink())))
+    return found
+
+
+@contextlib.contextmanager
+def leaving_no_file_open():
+    """Whatever the block opens must be closed, and not by the collector of garbage. Older files do not count."""
+    gc.disable()
+    try:
+        before = open_files()
+        yield
+        # A thread of an earlier test may have a file open for a moment.
+        assert wait_until(lambda: open_files() <= before, 5 * PATIENCE), open_files() - before
+    finally:
+        gc.enable()
+
+
 @pytest.mark.parametrize(
     ("command", "said"),
     [
@@ -103,16 +132,18 @@ def test_first_resets_overlap_behind_a_wrapper_without_a_reset_of_its_own(probe,
         ("{} exit 1 '>' a\\ \\>b \"| c\" x>3", "exited with code 3"),
     ],
 )
-def test_a_fault_gives_one_line(probe, tmp_path, command, said):
-    open_files = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
-    refusal = pytest.raises((SimulatorError, ConfigError), match=said)
-    with refusal as caught, started(command.format(probe), tmp_path, max_env_restarts=0) as simulators:
+def test_a_fault_gives_one_line(probe, tmp_path, command, said, monkeypatch):
+    # The pipe to the reaper stays open if a killed program outlasts this wait, as one may that gets no core.
+    monkeypatch.setattr(descendants, "GRACE_S", 5 * PATIENCE)
+    with (
+        leaving_no_file_open(),
+        pytest.raises((SimulatorError, ConfigError), match=said) as caught,
+        started(command.format(probe), tmp_path, max_env_restarts=0) as simulators,
+    ):
         simulators.reset(0)
         simulators.step(STILL)
         simulators.step(STILL)
     assert "\n" not in str(caught.value)
-    still_open = [os.path.realpath(f"/proc/self/fd/{number}") for number in os.listdir("/proc/self/fd")]  # noqa: PTH208
-    assert len(still_open) <= open_files, still_open
 
 
 def test_a_program_that_never_connects_is_refused_at_the_deadline(tmp_path):
@@ -141,9 +172,13 @@ def test_the_wait_of_the_solver_has_a_deadline(probe, tmp_path, monkeypatch):
 @pytest.mark.parametrize("fault", ["kill", "nan", "hang"])
 def test_only_the_failed_instance_is_restarted(probe, tmp_path, fault):
     # Instance 0 fails at step 03, and instance 1 would at step 13.
-    with started(f"{probe} {fault} {{index}}3", tmp_path, max_env_restarts=1, simulator_timeout_s=4) as simulators:
+    with started(f"{probe} {fault} {{index}}3", tmp_path, max_env_restarts=1) as simulators:
         simulators.reset(0)
-        steps = [simulators.step(STILL) for _ in range(4)]
+        steps = [simulators.step(STILL) for _ in range(2)]
+        if fault == "hang":
+            # Only the step that hangs has a short deadline.
+            simulators.groups[0].envs[0].unwrapped.channel._timeout_s = 0.5
+        steps += [simulators.step(STILL) for _ in range(2)]
         assert [restart.env_index for restart in simulators.restarts.events] == [0]
     assert steps[2].valid.tolist() == [False, True] and steps[3].observations[:, 2].tolist() == [1, 4]
     assert list(map(len, noted(tmp_path, "pids"))) == [2, 1]
