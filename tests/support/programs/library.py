@@ -15,6 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -29,7 +30,7 @@ from gala_mpi.gossip.membership_rows import HEARTBEAT
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.gossip.topology import Topology, make_topology
 from gala_mpi.learning.policies.normalisation import RunningStatistics
-from gala_mpi.mpi.waiting import Watchdog
+from gala_mpi.mpi.waiting import Watchdog, wait_until
 
 # Those of the scenarios that run.
 COMM = MPI.COMM_WORLD
@@ -563,13 +564,23 @@ def who_waits_for_the_mean_is_there_for_the_others() -> None:
 def who_waits_for_the_mean_looks_after_what_the_user_does() -> None:
     if SIZE == 1:
         return
-    calls = []
-    with gala_mpi.Gossip(rank_model(), COMM, while_waiting=lambda: calls.append(1)) as gossip:
+    tag, averaging, told = 7, False, []
+
+    def tell() -> None:
+        if averaging and not told:
+            told.append(COMM.isend(None, LAST, tag))
+
+    with gala_mpi.Gossip(rank_model(), COMM, while_waiting=tell) as gossip:
         if RANK != LAST:
+            averaging = True
             gossip.average()
-            assert calls
+            assert told
+            told[0].wait()
         else:
-            time.sleep(0.1)
+            # It comes to the mean only when all others have been called back in their wait for it.
+            for rank in range(LAST):
+                assert wait_until(partial(COMM.iprobe, rank, tag), TIMEOUT_S)
+                COMM.recv(source=rank, tag=tag)
             gossip.average()
 
 
