@@ -351,7 +351,7 @@ def test_a_host_that_is_cut_off_for_a_while_is_mixed_with_again(cluster: Cluster
 def test_a_rank_whose_parameters_turn_nan_adopts_a_neighbours(mpi: Mpi, size: int, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = (PACED, "0", "--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--out", str(run))
-    done = mpi.run(size, *args, env={"NAN_AT": "1:30"})
+    done = mpi.run(size, *args, env={"NAN_AT": "1:30", "AT_LEAST": ",".join(["61"] * size)})
     assert done.returncode == 0, done.stderr
     assert f"[1/{size}] WARNING: the parameters are not finite after update 30: adopted those of a" in done.stderr
     assert rows(run, 1, "updates")["divergences"][-1] == 1
@@ -366,7 +366,7 @@ def test_a_rank_whose_parameters_turn_nan_adopts_a_neighbours(mpi: Mpi, size: in
 def test_a_rank_that_is_to_stop_on_divergence_ends_alone(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
     args = ("--preset", "cartpole", "--record-every", "1", "--total-steps", "40_000", "--on-divergence", "stop")
-    done = mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": "1:30"})
+    done = mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": "1:30", "AT_LEAST": "30,30,30"})
     assert done.returncode == 4, done.stderr
     assert "diverged: rank 1" in done.stdout and read_status(run).code == 4
     last = rows(run, 1, "updates")[-1]
@@ -386,7 +386,9 @@ def test_a_rank_without_a_neighbour_to_adopt_from_ends(
 ) -> None:
     run = tmp_path / "run"
     args = ("--preset", "cartpole", "--record-every", str(every), "--total-steps", "20_000", "--exchange", exchange)
-    done = one_mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": f"{where}:30"})
+    # Rank 0 has its first row after update 30 at 35.
+    at_least = "35,30,1" if exchange == "none" else ""
+    done = one_mpi.run(3, PACED, "0", *args, "--out", str(run), env={"NAN_AT": f"{where}:30", "AT_LEAST": at_least})
     assert done.returncode == 4, done.stderr
     assert f"diverged: {diverged}\n" in done.stdout
     last = rows(run, 1, "updates")[-1]
