@@ -25,8 +25,11 @@ def same(first: Checkpoint, second: Checkpoint) -> bool:
     )
 
 
-def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: Path) -> None:
-    """Each run with one seed in two launches, `first` and `again`; in the second with another seed too."""
+def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: Path, prelude: str = "") -> None:
+    """Each run with one seed in two launches, `first` and `again`; in the second with another seed too.
+
+    Each launch begins with the code `prelude`.
+    """
     # Runs of several ranks must keep their first checkpoint.
     interval = ("--checkpoint-every-s", "1e6") if size > 1 else ()
     for launch, seeds in (("first", (5,)), ("again", (5, 6))):
@@ -35,7 +38,7 @@ def make_runs(mpi: Mpi, size: int, runs: Mapping[str, tuple[str, ...]], folder: 
             for name, args in runs.items()
             for seed in seeds
         }
-        train_all(mpi, size, seeded, folder / launch)
+        train_all(mpi, size, seeded, folder / launch, first=prelude)
 
 
 def check_same(folder: Path, name: str, size: int) -> None:

@@ -52,7 +52,8 @@ def test_a_few_ranks_do_not_notice() -> None:
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_the_first_checkpoint_and_the_last_are_written_in_turn(one_mpi: Mpi, exchange: str, tmp_path: Path) -> None:
     args = ("--preset", "cartpole", "--total-steps", "2_000", "--exchange", exchange, "--neighbour-timeout-s", "16")
-    args += ("--checkpoint-every-s", "1e6")
+    # A shared budget may be spent before a late rank's first update.
+    args += ("--checkpoint-every-s", "1e6", "--budget", "per-rank")
     done = one_mpi.run(3, "-c", PROGRAM, *args, "--out", str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
     first = []

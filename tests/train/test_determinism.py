@@ -24,12 +24,24 @@ OTHERS = {
     "gossip": ("--total-steps", "64"),
     "noise": ("--exchange", "allreduce", "--parameter-noise", "0.5", "--sketch-gradients"),
 }
+# Each rank gets more than 20 updates of the shared budget, whatever its share of the cores.
+MEET = """
+from mpi4py import MPI
+from gala_mpi import Callback
+from gala_mpi.cli import train as command
+run = command.run
+class Meet(Callback):
+    def on_update(self, state):
+        if state.update == 21:
+            MPI.COMM_WORLD.Barrier()
+command.run = lambda args, *more: run(args, *more, callbacks=[Meet()] if "shared budget" in args[-1] else [])
+"""
 
 
 def runs_of_3(once: Once, mpi: Mpi) -> Path:
     """The folder of the runs of 3 ranks with a library."""
     runs = IN_STEP | OTHERS if mpi == either() else IN_STEP
-    return once(f"twice-{mpi.name}", lambda folder: make_runs(mpi, 3, runs, folder))
+    return once(f"twice-{mpi.name}", lambda folder: make_runs(mpi, 3, runs, folder, MEET))
 
 
 @pytest.mark.extended

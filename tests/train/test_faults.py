@@ -67,6 +67,9 @@ def faulty(self, *args):
         # A late rank would hear of the error before its first step, and stop without one of its own.
         MPI.COMM_WORLD.Barrier()
         raise RuntimeError("no simulator works")
+    # No rank is far behind at the fault. A time limit could end one before it came here.
+    if len(calls) == 380 and fault != "clock":
+        MPI.COMM_WORLD.Barrier()
     if MPI.COMM_WORLD.rank == MPI.COMM_WORLD.size - 1 and len(calls) == 400:
         if fault == "raise":
             raise RuntimeError("the simulator broke")

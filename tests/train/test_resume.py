@@ -19,6 +19,7 @@ import h5py
 import numpy as np
 import pytest
 from conftest import MPIS, Mpi, Once, finish, kill, rank_process
+from even_start import train_with_an_update_each
 from long_runs import start_long_run
 from resumed_runs import (
     CARTPOLE,
@@ -140,8 +141,10 @@ def test_a_signal_and_a_resume_lose_nothing(mpi: Mpi, tmp_path: Path) -> None:
     total = sum(facts.agent_steps for facts in before)
     assert f"{total:,} steps in" in done.stdout
     resumed_at = time.time()
-    said = resume(mpi, run, 3, "--total-steps", str(total + 3 * 64 * 50))
-    assert "changed: --total-steps from 1000000000 to" in said
+    more = ("--resume", str(run), "--total-steps", str(total + 3 * 64 * 50))
+    done = mpi.run(3, *train_with_an_update_each(tmp_path), *more)
+    assert done.returncode == 0, done.stderr
+    assert "changed: --total-steps from 1000000000 to" in done.stdout + done.stderr
     events = read_run(run).table("events")
     events = events[events["segment"] == 0]
     # One has heard the signal, and the others of it.

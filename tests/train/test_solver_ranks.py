@@ -11,6 +11,7 @@ from pathlib import Path
 import h5py
 import pytest
 from conftest import SUPPORT, Mpi, finish, rank_process
+from even_start import train_with_an_update_each
 from hypothesis import given
 from hypothesis import strategies as st
 from long_runs import SIGNALLED_EARLY, assert_closed, has_rows
@@ -74,7 +75,8 @@ def test_all_ranks_of_a_solver_make_the_same_calls(one_mpi: Mpi, tmp_path: Path)
 def test_an_error_on_one_rank_of_a_solver_ends_all_in_order(mpi: Mpi, tmp_path: Path) -> None:
     """The first rank of the group waits for it within MPI."""
     run = tmp_path / "run"
-    done = mpi.run(4, *TRAIN, *TWO, *LONG, "--out", str(run), env=doing("step:fail"))
+    command = (*train_with_an_update_each(tmp_path), *TRAIN[3:])
+    done = mpi.run(4, *command, *TWO, *LONG, "--out", str(run), env=doing("step:fail"))
     assert done.returncode == 1, done.stderr
     assert "[1/2] KeyError: 'the level'" in done.stderr
     assert "step of simulator 0 of this rank has failed on rank 1 of the 2 that share it (KeyError: 'the" in done.stderr

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from conftest import SUPPORT, Mpi, finish, rank_process
+from even_start import train_with_an_update_each
 from long_runs import assert_closed
 
 from gala_mpi.runs.checkpoint import CheckpointFolder, read
@@ -114,7 +115,8 @@ def test_an_exit_within_c_is_told_with_the_stack(one_mpi: Mpi, tmp_path: Path) -
 @pytest.mark.check
 def test_one_rank_whose_task_ends_the_program_ends_all_in_order(mpi: Mpi, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    done = mpi.run(3, *TRAIN, *LONG, *NO_RESTARTS, "--out", str(run), env=doing("step:sys.exit", rank=1), timeout_s=90)
+    args = (*train_with_an_update_each(tmp_path), *TRAIN[3:], *LONG, *NO_RESTARTS, "--out", str(run))
+    done = mpi.run(3, *args, env=doing("step:sys.exit", rank=1), timeout_s=90)
     assert done.returncode == 1, done.stderr
     assert "[1/3] SystemExit: 0" in done.stderr and "ended by an error: rank 1" in done.stdout
     for rank in (0, 2):
