@@ -136,6 +136,24 @@ def test_learning_is_told_by_returns(found: Callable[[str], Findings], returns: 
     assert verdicts.learned(replace(found("well"), curve=curve_of(returns))).head == head
 
 
+@pytest.mark.parametrize(
+    ("returns", "threshold", "words"),
+    [
+        (np.zeros(5), None, "takes 20 finished episodes, and the run has 5"),
+        (np.full(1000, -21.0), None, "began and ended at -21."),
+        (np.repeat([500.1, 500.4], 500), None, "from 500.1 to 500.4"),
+        (np.repeat([0.0, 100.0, 80.0], 400), None, "It ended 20 below its peak"),
+        (np.repeat([5.0, 2.0], 500), 1.0, "the final mean still meets it"),
+        (np.repeat([0.0, 475.0, 474.6], 400), 475.0, "the final mean is below it, at 474.6"),
+    ],
+)
+def test_the_reasons_agree_with_the_verdict_on_learning(
+    found: Callable[[str], Findings], returns: np.ndarray, threshold: float | None, words: str
+) -> None:
+    run = replace(found("well"), curve=curve_of(returns), about={"reward_threshold": threshold})
+    assert words in verdicts.learned(run).more
+
+
 @pytest.mark.parametrize(("updates", "head"), [(1, verdicts.TOO_EARLY), (400, learning.NOT_LEARNED)])
 def test_many_episodes_before_the_first_updates_are_no_failure(
     found: Callable[[str], Findings], updates: int, head: str

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -13,44 +15,48 @@ from gala_analysis.report.wording import BEGINS_LATE, TOO_EARLY, Verdict, clock_
 from gala_mpi.episode_means import ENOUGH_EPISODES, WINDOW
 from gala_mpi.runs.reader import RunError
 from gala_mpi.runs.trend import Sample, Trend, standard_deviation, trend
-from gala_mpi.units import format_count, rounded
+from gala_mpi.units import format_count, legible, rounded
 
 # With fewer updates, and over half of its budget left, a run that shows no gain may still learn.
 FEWEST_UPDATES = 25
 # A difference of returns is large from this many standard deviations of single episodes on.
 LARGE = 1.0
-# Of what was gained at best: who keeps less has lost it again.
+# A run that keeps less than this share of its greatest gain has regressed.
 KEPT = 0.7
+# Enough to show any change that `trend` does not take for rounding.
+MOST_DIGITS = 8
 NOT_LEARNED = "It has not learned"
 
 
 def learned(findings: Findings) -> Verdict:
-    """Judge whether the run has learned, and say which policy it gives if that is not its newest."""
-    verdict = _by_returns(findings)
-    if findings.choice and findings.choice.is_best:
-        return replace(
-            verdict, more=f"{verdict.more} The run's policy is its best checkpoint, since {findings.choice.reason}."
-        )
-    return verdict
-
-
-def _by_returns(findings: Findings) -> Verdict:
-    """Judge whether the return improved, and whether its mean reached the environment's reward threshold."""
+    """Judge whether the run has learned in training. Add its last evaluation, and its policy if not the newest."""
     verdict = _improved(findings)
-    curve = findings.curve
-    threshold = findings.threshold
     if verdict.head == TOO_EARLY:
         verdict = _by_fewer_episodes(findings, verdict)
     if verdict.head == TOO_EARLY:
         verdict = _by_rewards(findings, verdict)
+    verdict = _with_threshold(findings, verdict)
+    sentences = [verdict.more]
     if (scores := findings.metrics.get(("evaluations", "mean_return"))) is not None:
         # The mean of training lags behind the policy.
         last = rounded(scores["value"].iat[-1])
         kind = findings.evaluated_actions.split()[-1]
-        verdict = replace(verdict, more=f"{verdict.more} The last evaluation gave {last}, with {kind} actions.")
+        sentences.append("This verdict rests on training alone.")
+        sentences.append(f"The last evaluation, with {kind} actions, had a mean return of {last}.")
+    if findings.choice and findings.choice.is_best:
+        sentences.append(f"The run's policy is its best checkpoint, since {findings.choice.reason}.")
+    return replace(verdict, more=" ".join(sentences))
+
+
+def _with_threshold(findings: Findings, verdict: Verdict) -> Verdict:
+    """Add to a verdict whether the mean return has reached the environment's reward threshold, if there is one."""
+    curve = findings.curve
+    threshold = findings.threshold
     if threshold is None or (full := curve[curve["decisive"]]).empty:
         return verdict
     end = full["mean_return"].iloc[-1]
+    if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
+        verdict = Verdict("good", "It meets the reward threshold", verdict.more)
     above = full[full["mean_return"] >= threshold]
     if above.empty:
         best = full.loc[full["mean_return"].idxmax()]
@@ -60,9 +66,10 @@ def _by_returns(findings: Findings) -> Verdict:
         first = above.iloc[0]
         episodes = format_count(first["episodes_in_window"], "episode")
         how = f"reached after {format_count(first['agent_steps'], 'step')} (mean of {episodes})"
-        how += "" if end >= threshold else ", but the final mean is below it"
-    if end >= threshold and verdict.head in (NOT_LEARNED, TOO_EARLY):
-        verdict = Verdict("good", "It meets the reward threshold", verdict.more)
+        if end < threshold:
+            how += f", but the final mean is below it, at {end:,g}"
+        elif verdict.tone == "bad":
+            how += ", and the final mean still meets it"
     tone = "look" if verdict.tone == "good" and end < threshold else verdict.tone
     return Verdict(tone, verdict.head, f"{verdict.more} The reward threshold of {threshold:,g} was {how}.")
 
@@ -73,11 +80,15 @@ def _by_fewer_episodes(findings: Findings, early: Verdict) -> Verdict:
         return early
     curve = learning_curves.curve(findings.run, ENOUGH_EPISODES)
     verdict = _improved(replace(findings, curve=curve))
-    last = curve["episodes_in_window"].iat[-1]
     if verdict.head in (TOO_EARLY, NOT_LEARNED):
         return early
-    episodes = format_count(last, "episode")
-    return replace(verdict, more=f"{verdict.more} In so short a run, the final mean here covers {episodes}.")
+    episodes = format_count(curve["episodes_in_window"].iat[-1], "episode")
+    drawn = findings.curve.iloc[-1]
+    more = (
+        f"{verdict.more} As the run is short, these means cover at most {episodes}. The learning curve averages up "
+        f"to {drawn['episodes_in_window']:,.0f}, so it lags behind and ends at {rounded(drawn['mean_return'])}."
+    )
+    return replace(verdict, more=more)
 
 
 def _by_rewards(findings: Findings, early: Verdict) -> Verdict:
@@ -86,11 +97,14 @@ def _by_rewards(findings: Findings, early: Verdict) -> Verdict:
     if rewards is None or len(rewards) < 4:
         return early
     first, *_, last = np.array_split(rewards["value"].to_numpy(), min(len(rewards) // 2, 4))
-    more = f"{early.more} The reward per step went from {first.mean():.4g} to {last.mean():.4g}."
+    way = f"The reward per step went from {first.mean():.4g} to {last.mean():.4g}"
     if abs(gained := last.mean() - first.mean()) <= LARGE * (first.std(ddof=1) + last.std(ddof=1)):
-        return replace(early, more=more)
-    caveat = "It may also change in the course of an episode; gala-mpi eval runs whole ones."
-    return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", f"{more} {caveat}")
+        return replace(early, more=f"{early.more} {way}, which is small beside its fluctuations.")
+    more = (
+        f"{way}. That is only a hint, since rewards also change within an episode, and the returns of whole episodes "
+        f"cannot confirm it yet. {early.more} To judge the policy now, run gala-mpi eval."
+    )
+    return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", more)
 
 
 def _improved(findings: Findings) -> Verdict:
@@ -102,7 +116,8 @@ def _improved(findings: Findings) -> Verdict:
         )
     returns = curve["episode_return"].to_numpy(float)
     if len(returns) < ENOUGH_EPISODES:
-        return Verdict("unknown", TOO_EARLY, f"Episodes so far: {len(returns)} of {ENOUGH_EPISODES} for a trend.")
+        more = f"Judging the returns takes {ENOUGH_EPISODES} finished episodes, and the run has {len(returns)}."
+        return Verdict("unknown", TOO_EARLY, more)
     if (full := curve[curve["decisive"]]).empty:
         return Verdict("unknown", TOO_EARLY, "Some simulators have finished too few episodes for a fair mean.")
     closing = full.iloc[-1]
@@ -122,30 +137,42 @@ def _improved(findings: Findings) -> Verdict:
     gained = end - begin
     peak = full.loc[full["mean_return"].idxmax()]
     best = float(peak["mean_return"])
-    way = f"The mean return went from {rounded(begin)} to {rounded(end)}"
     at_best = replace(after, mean=best)
     has_peaked = trend(before, at_best, looks=looks) is Trend.RISING and best - begin > LARGE * spread
+    peak_time = clock_time(peak["time_s"])
     if has_peaked and gained < KEPT * (best - begin):
-        return Verdict(
-            "bad",
-            "It learned, then regressed",
-            f"The mean return rose from {rounded(begin)} to {rounded(best)} at {clock_time(peak['time_s'])}, and is "
-            f"{rounded(end)} at the end.",
-        )
+        number = _choose_format(best, end)
+        more = f"The mean return rose from {number(begin)} to {number(best)} at {peak_time}, and fell to {number(end)}."
+        return Verdict("bad", "It learned, then regressed", more)
     if trend(before, after, looks=looks) is Trend.FLAT:
-        # The final mean may still hold the first episodes.
-        early = _has_just_begun(findings) or len(returns) - closing["episodes_in_window"] < len(first)
-        return Verdict(*(("unknown", TOO_EARLY) if early else ("bad", NOT_LEARNED)), f"{way}, which is within noise.")
+        more = f"The mean return went from {rounded(begin)} to {rounded(end)}, a difference that chance can explain."
+        if rounded(begin) == rounded(end):
+            more = f"The mean return began and ended at {rounded(end)}."
+        if _has_just_begun(findings):
+            return Verdict("unknown", TOO_EARLY, f"{more} The run has had fewer than {FEWEST_UPDATES} updates.")
+        if len(returns) - closing["episodes_in_window"] < len(first):
+            return Verdict("unknown", TOO_EARLY, f"{more} The final mean still includes some of the first episodes.")
+        return Verdict("bad", NOT_LEARNED, more)
+    number = _choose_format(begin, end)
+    more = f"The mean return went from {number(begin)} to {number(end)}."
     if gained < 0:
-        return Verdict("bad", "It got worse", f"{way}.")
+        return Verdict("bad", "It got worse", more)
     if gained < LARGE * spread:
-        return Verdict("look", "It has begun to learn", f"{way}, less than one standard deviation of the returns.")
-    still = f" The best was {rounded(best)}." if trend(at_best, after, looks=looks) is Trend.FALLING else ""
+        more += f" That gain is real but small: single episodes have a standard deviation of {rounded(spread)}."
+        return Verdict("look", "It has begun to learn", more)
     later = full[(full["mean_return"] - begin >= KEPT * gained).cummax()]
     if len(later) and (low := float(later["mean_return"].min())) - begin < gained / 2:
         low_s = float(later["time_s"][later["mean_return"].idxmin()])
-        still += f" Meanwhile it fell back to {rounded(low)}, at {clock_time(low_s)}."
-    return Verdict("good", "It learned", f"{way}.{still}")
+        more += f" Meanwhile it fell back to {number(low)}, at {clock_time(low_s)}, and recovered."
+    if trend(at_best, after, looks=looks) is Trend.FALLING:
+        more += f" It ended {rounded(best - end)} below its peak, which was at {peak_time}."
+    return Verdict("good", "It learned", more)
+
+
+def _choose_format(one: float, other: float) -> Callable[[float], str]:
+    """Choose a format with at least three significant digits, and with enough for two numbers to look different."""
+    formats = (partial(legible, digits=digits) for digits in range(3, MOST_DIGITS + 1))
+    return next((number for number in formats if number(one) != number(other)), rounded)
 
 
 def _has_just_begun(findings: Findings) -> bool:
