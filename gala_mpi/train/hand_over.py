@@ -2,6 +2,10 @@
 
 Rank 0 judges, and asks all ranks to stop. They then resume the run together, in a new segment with SAC's
 settings. Counters and transitions go on, and the networks are new. benchmarks/learning/budgets.md has the scores.
+
+The budget and the options that the user gave stay. SAC ignores the model's history, unless --history or --disturb was
+given. The model-based policy is kept as the best checkpoint until SAC has a better one. With --eval-every that is the
+best evaluated one, or the last one if none has been evaluated yet. Callbacks see one run, with one start and one end.
 """
 
 from __future__ import annotations
@@ -112,7 +116,11 @@ def describe_stall(rewards: Array) -> str | None:
     samples = [Sample.from_returns(part.tolist()) for part in np.array_split(means, PARTS)]
     if best_before_fall(samples):
         return "have fallen"
-    return None if trend(samples[0], samples[-1]) is Trend.RISING else "have not risen"
+    # A quick rise lies within the first part, where it would pass for noise. So the first stretch is also judged alone,
+    # by the noise of the later ones.
+    later = Sample.from_returns(means[len(means) // 2 :])
+    start = Sample(1, means[0], later.deviation)
+    return None if Trend.RISING in (trend(samples[0], samples[-1]), trend(start, later)) else "have not risen"
 
 
 def settings_for_sac(result: TrainResult, given: Collection[str]) -> Resolution:

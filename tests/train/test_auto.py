@@ -118,6 +118,13 @@ def test_rewards_stall_unless_they_rise_beyond_their_noise_and_stay():
     ]
 
 
+@pytest.mark.parametrize("steps", [700, 1300])
+def test_rewards_that_rose_within_the_first_steps_have_not_stalled(steps):
+    """As on the water heater, whose remaining cost is mostly that of a demand which no model predicts."""
+    noise = np.random.default_rng(0).normal(0, 0.1, steps)
+    assert describe_stall(noise - np.where(np.arange(steps) < 64, 0.53, 0.07)) is None
+
+
 class Unpredictable(gymnasium.Env):
     """Its sensor and its rewards are noise. Its constructor draws a number, and notes it."""
 
