@@ -3,6 +3,21 @@
 `train`, `load_policy` and `evaluate` do from Python what the commands do. `Gossip` adds gossip to any PyTorch training
 loop. The names in `__all__` are public; all others may change in any version. Importing this package initialises no
 MPI, seeds nothing and starts no thread. Calling `train` or using `Gossip` imports `mpi4py.MPI`, which initialises MPI.
+
+For developers: each of these jobs has one implementation. Change it before you write another.
+
+    finding a setting's value             `apply_flags`, `derive` and `for_spaces` in settings/resolve.py
+    checking parsed TOML or JSON          validation.py
+    stepping simulators                   `RankSimulators`, which a `Layer` can wrap
+    talking to a child process in Python  `ChildProcess` in envs/workers/channel.py
+    running episodes without learning     evaluation/episodes.py, and above it `Evaluator` with its `Case`
+    asking a trained network              `Actor` in evaluation/actor.py
+    measuring and drawing an episode      measures.py, chart.py and plot.py in evaluation/; runs/performance.py
+    whether returns have risen or fallen  runs/trend.py
+    a run's state and how it ended        runs/summary.py and runs/outcome.py
+
+Three tables name classes of later folders as text, and load them on first use: `ALGORITHMS`, `KINDS` and the public
+names in `__init__.pyi`.
 """
 
 import copyreg

@@ -5,6 +5,10 @@
 A page asks for a table or a figure by a comment such as `<!-- generated: headline -->`. The table below that comment,
 or the figure directly after it, is replaced by what `GENERATED` makes under that name. The text around them stays as
 it is, so read each page that changes.
+
+To add a learning benchmark, write a TOML list in suite/lists, whose keys suite/grids.py explains. Its raw file has the
+same name in benchmarks/results, and its table is a function that `GENERATED` names. Any other figure needs a script in
+benchmarks/, its raw file, and its command on one page. Remove a raw file with the last page that cites it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The command line: the table of commands, their help, and how each is started."""
+"""The command line: the table of commands, their help, and how each is started.
+
+A command is a module with a description `HELP`, a dataclass of options and a function `run`. To add one, list it in
+`COMMANDS`.
+"""
 
 from __future__ import annotations
 

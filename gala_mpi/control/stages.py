@@ -7,10 +7,14 @@ The stages are pure functions of a *state*: one row of float32 for each episode,
 NumPy arrays or torch tensors, so training, evaluations, `predict` and the exports of torch all call this code. The
 templates of C repeat it, and tests/export/test_one_controller.py holds every form to the same actions.
 
-To add a stage, subclass `Stage`, and give it its place in `Stages.__init__`.
-
 The base controller is the user's code, with a state of its own, so its action is an input here. Disturbances belong to
 the plant, outside these stages.
+
+To add a stage, subclass `Stage`, of which `Rounding` is the smallest example, and write it with the helpers in
+arrays.py. Switch it on with a setting of `EnvironmentConfig`, which belongs in `FIXED` if it changes what the network
+sees or means. In `Stages.__init__`, give the stage its place in `self.chain`, which actions pass, and also in
+`self._towards_network` if it changes observations. Export to C, an FMU or Modelica refuses it until
+gala_mpi/export/templates/stages.c.in repeats it and `STAGES_IN_C` in gala_mpi/export/c_source.py lists it.
 """
 
 from __future__ import annotations

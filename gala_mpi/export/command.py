@@ -3,7 +3,10 @@
 ONNX and torch.export are made in memory, run again, and compared with the policy on random observations. Only then are
 they written. C source makes that comparison in its self-test, so that the export needs no compiler.
 
-To add a format, write a function from an `Export` to `ExportedFiles`, and list it in FORMATS.
+To add a format, write a function from an `Export` to `ExportedFiles` (both in destination.py), and list it under its
+suffix in FORMATS. modelica.py is a whole example. Each file needs `MARK` within its first 100 bytes, or at the end of a
+ZIP archive, so that a later export may replace it. `export.policy` is only the network. The format must apply each
+stage in `export.stages.chain`, describe it in its notes, or refuse it with a `ConfigError`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ same has one round. All rules here are doubly stochastic in each round: what a r
 
 Source of the weights of undirected graphs: Xiao, Boyd and Kim 2007 (Distributed average consensus with
 least-mean-square deviation), the Metropolis-Hastings rule.
+
+To add a topology, write a `Rule` here. Give it an entry in `TOPOLOGIES` of topology.py, and a row in the tables of that
+file's docstring and of docs/gossip.md.
 """
 
 from __future__ import annotations

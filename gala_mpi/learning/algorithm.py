@@ -6,6 +6,17 @@ are only trained and exchanged. An instance trains them on one rank.
 
 It reaches other ranks only through `Peers`, and its own run only through `Loop`. It must step the simulators within
 `Loop.collecting`, call `Loop.poll` during long work, and call `Peers.average_gradient` before each optimiser step.
+
+tests/support/reinforce.py is a whole algorithm. To try it, copy it to this folder, and add this entry to `ALGORITHMS`:
+
+    "reinforce": OnPolicySpec(
+        name="REINFORCE", implementation="gala_mpi.learning.reinforce:Reinforce", preset="cartpole", family="reinforce"
+    ),
+
+With that name as --algorithm it trains, resumes, evaluates and exports, and tests/learning/algorithms/test_contract.py
+tests it. Subclass `OnPolicy` to get rollouts and an optimiser, or `OffPolicy` to get a replay that is shared, stored
+and refilled as for SAC. tests/support/ddpg.py does the latter, with an `OffPolicySpec`. A key of `Update.metrics` goes
+to the table `scalars`.
 """
 
 from __future__ import annotations

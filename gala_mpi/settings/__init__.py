@@ -1,4 +1,17 @@
-"""The settings of a run: their declaration, presets, and the path from flags to a configuration."""
+"""The settings of a run: their declaration, presets, and the path from flags to a configuration.
+
+To add a setting, add a field with a docstring to its class, and check its range in `__post_init__`. learner.py has a
+class for each algorithm, environment.py has that of the environment, and sections.py has the others. The flag, keyword,
+TOML key and reference are generated, and --help-all shows the flag. An algorithm reads the value as
+`self.settings.NAME`. If it enters a loss, note that a C kernel bypasses the losses in Python unless GALA_MPI_AUTOGRAD=1
+is set.
+
+Let the field's default leave the feature off, so that stored runs keep their behaviour; an algorithm's tuned value goes
+into its preset. Only if stored runs need another value than the default, give that in `ADDED_IN_FORMAT_5` of
+upgrade.py. If the setting cannot change on a resume, add it to `FIXED` in gala_mpi/runs/resume.py and to the list in
+docs/fault-tolerance.md. After retuning a preset, run `python tests/settings/test_outcomes.py`, and check that only new
+runs have changed.
+"""
 
 from gala_mpi.settings.config import TrainConfig
 from gala_mpi.settings.environment import EnvironmentConfig

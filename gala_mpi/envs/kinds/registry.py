@@ -1,6 +1,18 @@
 """The registry of kinds of simulator.
 
 It lists them by name, as Gymnasium does its entry points, so that a kind may lie in any package and is loaded late.
+
+tests/support/room_kind.py is a whole kind: `--env hall.room` makes a heated room from a file. To try it, copy it to
+this folder, and add one line at the top of `KINDS`:
+
+    "gala_mpi.envs.kinds.room_kind:RoomKind",
+
+It then trains, resumes and evaluates, with workers, wrappers and restarts. A subclass of `Kind` needs only `claims`,
+which recognises its names, and `make`, which gives one Gymnasium or PettingZoo environment. Add a case to
+tests/envs/test_kinds.py, which runs one contract over all kinds.
+
+Other code calls `find_kind`, and never asks which kind it has got. If a caller must treat a kind differently, add a
+field with a default: to `Traits` if the settings alone decide it, or else to `EnvInfo`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ The names are the fields of `Observation` and `State`; an empty value means the 
 `retry:set NAME=VALUE`, `retry:say TEXT` and last `retry:do ACTION`, or only `retry:refuse TEXT`. The prefix sets them
 apart from a container's banner. No file or variable is read, as a container may see neither, and a call can be
 repeated.
+
+If the fields that the job scripts pass change, raise `VERSION` here and in jobs/retry.sh.
 """
 
 from __future__ import annotations
