@@ -2,6 +2,9 @@
 
 It is the plain case of `gala-mpi eval`, and stores what that stores. So the choice of the run's policy, the export and
 the report follow it. Each rank has closed its simulators of training by then, and makes as many for the test.
+
+Its episodes are the first ones of `eval`, in the first condition, and at most --eval-episodes for each controller. If
+the best checkpoint is not the last policy and --acceptance-share allows it, both run, and the run keeps the better one.
 """
 
 from __future__ import annotations
