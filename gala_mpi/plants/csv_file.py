@@ -1,4 +1,8 @@
-"""The numbers and the times in a series' CSV file. pandas parses the table and the dates. Errors are ValueError."""
+"""The numbers and the times in a series' CSV file. pandas parses the table and the dates. Errors are ValueError.
+
+A number under `time` may count from 1970. A date may stand under any name, such as 2024-01-31T13:00+01:00, 31.01.2024
+13:00 or 1/31/2024 1:00 PM. Of an interval, the beginning counts. In a clock alone, 01:30 is an hour and a half.
+"""
 
 import csv
 import io

@@ -1,6 +1,13 @@
 """A task's [track] and [limits]: which observations they name, and the terms that they add to the reward.
 
 Those terms need prices, which must suit any units. So they follow from `Spreads`, which a trial measures on the plant.
+
+A spread is the distance from the least to the greatest value in that trial, and the run stores it. Returns include the
+costs at the user's own limits, without a learner's margin.
+
+A trim shifts the set point that the network sees, or the measurement if the set point never varies in training. It is
+at most one spread of its signal. It slows down as a limited signal nears its bound, and unwinds within 0.5 % of the
+band, or of the spread if that is less.
 """
 
 from __future__ import annotations

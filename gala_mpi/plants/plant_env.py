@@ -1,4 +1,10 @@
-"""A task as a Gymnasium environment: episodes, drawn values, series, formulas and failures."""
+"""A task as a Gymnasium environment: episodes, drawn values, series, formulas and failures.
+
+A failing step earns the worst reward so far, for each period that is lost and for as many more as a learner looks
+beyond an episode's end. That is 1 / (1 - gamma) in training, and otherwise 100. In training, the worst reward is that
+of all the simulator's episodes. In an evaluation it is that of the episode itself, so that no episode depends on
+another.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""A task's time series: whether its rows are plausible, the values between them, and where an episode starts."""
+"""A task's time series: whether its rows are plausible, the values between them, and where an episode starts.
+
+Training never draws a start whose episode would share data with a held-out one. If that would leave it nothing, only
+the held-out starts themselves are left out. If `start` lies wholly within `evaluation_start`, it is evaluation that
+gives way.
+
+These are always refused: a missing value in a column that is used, more than two different rows with one time, and a
+driving column that has another unit than its input, or values beyond the input's limits.
+"""
 
 from __future__ import annotations
 
