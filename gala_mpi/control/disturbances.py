@@ -3,6 +3,9 @@
 To the learner, the disturbances are a part of the environment (domain randomisation). Its transitions, its history and
 a base controller have the noisy observations and the actions that were asked for, as a deployed controller would. The
 draws reach up to the milder strength of each family of the stress test, so the stronger ones stay unseen.
+
+In the stress test, a sensor's own deviation is that over the policy's undisturbed episodes, and whole numbers get no
+noise. The actions' bounds still hold under another gain.
 """
 
 from __future__ import annotations
