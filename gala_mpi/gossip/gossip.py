@@ -70,6 +70,12 @@ class Gossip(ClosedTogether):
     parameters (`requires_grad` is False) are taken from rank 0 once, and then left alone. Buffers (running statistics,
     say) and the optimiser's state stay each rank's own.
 
+    For mixed precision, keep the parameters in float32 and use `torch.autocast`. After a rank is lost, collective calls
+    time out, or hang under MPICH across nodes.
+
+    To restart, save the `state_dict()` of the model, the optimiser and the `Gossip` on every rank. Load them on every
+    rank, and pass `broadcast=False`, so that each keeps its own parameters.
+
     - `model`: a PyTorch model, or a NumPy array of float32 values of any shape, which needs no torch and stays where
       it is. The trained parameters of a model become views into one flat buffer (`FlatParameters`). The Parameter
       objects stay, so an optimiser may be made before or after. The model can be saved at any time.
