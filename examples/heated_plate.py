@@ -7,6 +7,11 @@ makes 2 actor-learners, each with 4 plates on 2 ranks. Heat spreads over the pla
 steps), and is lost to the air. The heater warms one edge. The agent is to keep a point some way from there at a
 temperature of 1: the mean return rises from -34, as of chance, to -8. All ranks of a plate run this code at once: what
 `reset` and `step` are given is the same on each, and what they return counts on the first.
+
+Any such environment must follow these rules. The constructor takes the group's communicator as `comm`. Give it a
+default such as `MPI.COMM_SELF`, because `eval` runs it on one rank. `__init__`, `reset`, `step` and `close` are
+collective, and communicate only on `comm`. All ranks return values of the same form, but only those of rank 0 are used.
+Draw unseeded random numbers there, and broadcast them.
 """
 
 from __future__ import annotations
