@@ -2,6 +2,9 @@
 
 A context itself takes hundreds of MiB, and stays until its process ends. So the free memory is read from nvidia-smi,
 which comes with the driver, and not through CUDA. This has been tested with stand-ins only, and never on a GPU.
+
+Under --device auto, a rank on a GPU has one CPU thread, and one that finds no room trains on the CPU. The run's line
+`device:` says which ranks are where.
 """
 
 from __future__ import annotations
