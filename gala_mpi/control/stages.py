@@ -11,10 +11,11 @@ The base controller is the user's code, with a state of its own, so its action i
 the plant, outside these stages.
 
 To add a stage, subclass `Stage`, of which `Rounding` is the smallest example, and write it with the helpers in
-arrays.py. Switch it on with a setting of `EnvironmentConfig`, which belongs in `FIXED` if it changes what the network
-sees or means. In `Stages.__init__`, give the stage its place in `self.chain`, which actions pass, and also in
-`self._towards_network` if it changes observations. Export to C, an FMU or Modelica refuses it until
-gala_mpi/export/templates/stages.c.in repeats it and `STAGES_IN_C` in gala_mpi/export/c_source.py lists it.
+arrays.py. Switch it on with a setting of `EnvironmentConfig`. A stage changes what the network sees or what its actions
+do, so a resume must refuse to change that setting: gala_mpi/settings/__init__.py says how. In `Stages.__init__`, give
+the stage its place in `in_order`, which actions pass, and also in `self._towards_network` if it changes observations.
+Export to C, an FMU or Modelica refuses it until gala_mpi/export/templates/stages.c.in repeats it and
+`STAGES_IN_C` in gala_mpi/export/c_source.py lists it.
 """
 
 from __future__ import annotations

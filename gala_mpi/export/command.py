@@ -5,8 +5,10 @@ they written. C source makes that comparison in its self-test, so that the expor
 
 To add a format, write a function from an `Export` to `ExportedFiles` (both in destination.py), and list it under its
 suffix in FORMATS. modelica.py is a whole example. Each file needs `MARK` within its first 100 bytes, or at the end of a
-ZIP archive, so that a later export may replace it. `export.policy` is only the network. The format must apply each
-stage in `export.stages.chain`, describe it in its notes, or refuse it with a `ConfigError`.
+ZIP archive, so that a later export may replace it. `TorchProgram` in program.py is the whole controller, as one torch
+module. `export.policy` is only the network, and its `state_dict` lacks the normalisation in `policy.inputs`. A format
+that starts from there must add that and the decoding of actions, as c_source.py does. Unless `export.stages.is_empty`,
+it must also apply each stage in `export.stages.chain`, describe it in its notes, or refuse it with a `ConfigError`.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ advance in time. Episodes, formulas, series, drawn values and the cost of a fail
 To add a kind, write one module in this folder with three classes: a `Section` with the keys of its part of a task file,
 a `PlantModel` and a `Plant`. The model also needs `digest`, by which a resume notices a changed plant, and `draft`,
 which `gala-mpi inspect` prints and which may return None. The classes `Tank`, `TankSection` and `TankModel` in
-tests/support/toy_plant.py are a whole example. Copy only those, as the rest of that file needs pytest.
+tests/support/toy_plant.py are a whole example. Copy only those, as the rest of that file needs pytest. Then list the
+model in `PLANTS`.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ if [ "$SLURM_PROCID" = 1 ]; then kill -KILL $$; fi
 "$GALA_MPI_ENV/bin/gala-mpi" "$@"
 code=$? last="rank 0 of step $SLURM_STEP_ID has ended"
 echo "$last" >&2
-until grep -qF "$last" logs/*.log; do sleep 0.1; done
+for _ in $(seq 600); do if grep -qF "$last" logs/*.log; then break; fi; sleep 0.1; done
 exit $code
 """
 

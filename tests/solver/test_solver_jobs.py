@@ -110,8 +110,8 @@ def test_an_mpi_solver_of_another_version_is_refused(one_mpi, tmp_path):
 def test_an_evaluation_keeps_its_temporary_folders_until_the_solver_has_closed(one_mpi, once, tmp_path):
     """The probe writes to its folder after GALA_STOP."""
     solver = beside(2, built_probe(once, one_mpi), "discrete")
-    done = one_mpi.run(1, *TRAIN, "--total-steps=8", "--out=run", *solver, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    done = one_mpi.run(1, "-m", "gala_mpi", "train", "--total-steps=8", "--out=run", *solver, cwd=tmp_path)
+    assert done.returncode == 0 and "learner: PPO" in done.stdout, done.stderr
     done = one_mpi.run(2, *EVAL, "run", *solver, cwd=tmp_path, env={"TMPDIR": str(tmp_path)})
     assert done.returncode == 0 and not list(tmp_path.glob("gala-mpi-*/simulators")), done
 
