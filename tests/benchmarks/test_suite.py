@@ -211,6 +211,17 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
 
 @pytest.mark.extended
 @pytest.mark.job
+def test_the_steps_of_a_game_can_be_slowed(tmp_path):
+    text = 'grid = [{ task = "MinAtar/Breakout-v1", total_steps = 100, simulators = 2, step_s = 0.02 }]'
+    done = run_suite(tmp_path / "out", write_list(tmp_path, text))
+    assert done.returncode == 0, done.stderr
+    (run,) = read(tmp_path / "out")
+    # The steps sleep for 2 s together, and a busy machine only adds to that.
+    assert run.steps == 100 and run.get("seconds") > 1
+
+
+@pytest.mark.extended
+@pytest.mark.job
 def test_a_game_that_was_stopped_resumes_and_gets_one_result(tmp_path):
     text = """
         common = { task = "CartPole-v1", preset = "cartpole", ranks = 2, total_steps = 30_000, level = 10 }

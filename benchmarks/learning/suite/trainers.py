@@ -147,8 +147,12 @@ def training_keywords(run: Run, folders: Folders) -> dict[str, Any]:
     if procedure.step_s:
         is_last = COMM_WORLD.rank == COMM_WORLD.size - 1
         factor = procedure.step_s * (procedure.straggler if is_last else 1) / MEAN_S
-        keywords.pop("env_command", None)
-        keywords["env"] = lambda: Slow(task.make(folders.built, evaluation=False), factor)
+        if task.judge == "training":
+            # The trainer needs a game's id, to register MinAtar and to limit its episodes.
+            keywords["wrapper"] = partial(Slow, factor=factor)
+        else:
+            keywords.pop("env_command", None)
+            keywords["env"] = lambda: Slow(task.make(folders.built, evaluation=False), factor)
     if procedure.preempt_steps:
         keywords["wrapper"] = Preempted
     return keywords | earlier_keywords(run, task, folders)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from statistics import mean
 
 import numpy as np
@@ -54,16 +54,33 @@ def time_to_level_table() -> str:
 def rates_table() -> str:
     """Tabulate every seed's final return in the sweep of the rate, as far as that has been run."""
     runs = raw_file("rates")
-    sizes = sorted({run.ranks for run in runs})
-    rows = []
-    for (steps, task, network, rate), group in sorted(
-        grouped(runs, "total_steps", "task", "network", "learning_rate").items()
-    ):
-        game = str(task).removeprefix("MinAtar/").removesuffix("-v1")
-        returns = [list_returns(matching(group, ranks=ranks), ".1f", "; ") for ranks in sizes]
-        rows.append([game, f"{steps:,}", f"`{network}`", str(rate), *returns])
-    jobs = [f"Gossip on {ranks}" if ranks > 1 else "Synchronous" for ranks in sizes]
-    return markdown(["Game", "Steps", "Network", "Base rate", *jobs], rows)
+    tasks = sorted({run.task for run in runs})
+    rows = [
+        [f"{steps:,}", *row]
+        for (steps,), group in sorted(grouped(runs, "total_steps").items())
+        for row in _rate_rows(group, tasks)
+    ]
+    games = [task.removeprefix("MinAtar/").removesuffix("-v1") for task in tasks]
+    return markdown(["Steps", "Job", "Base rate", *games, "Share"], rows)
+
+
+def _rate_rows(runs: Sequence[Run], tasks: Sequence[str]) -> Iterator[list[str]]:
+    """Yield a row for each job and rate of one budget, with its mean share of the best synchronous row's returns.
+
+    The best row has the highest mean, once each game's returns are divided by their greatest.
+    """
+    lines = dict(sorted(grouped(runs, "ranks", "learning_rate").items()))
+    means = {
+        line: np.array([mean(_returns(matching(group, task=task)) or [np.nan]) for task in tasks])
+        for line, group in lines.items()
+    }
+    synchronous = np.array([returns for (ranks, _), returns in means.items() if ranks == 1])
+    best = synchronous[np.nansum(synchronous / np.fmax.reduce(synchronous), 1).argmax()]
+    for (ranks, rate), group in lines.items():
+        job = "synchronous" if ranks == 1 else f"gossip on {ranks}"
+        cells = [list_returns(matching(group, task=task), ".1f", "; ") for task in tasks]
+        share = np.mean(means[ranks, rate] / best)
+        yield [job, str(rate), *cells, "" if np.isnan(share) else f"{share:.2f}"]
 
 
 def pong_methods_table() -> str:
