@@ -41,7 +41,7 @@ def wrong_kernels(*, learning: bool = True) -> list[str]:
 
 
 def describe(wrong: list[str]) -> str:
-    """Return name the compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
+    """Name the compiler, the instruction set in use and the outcome of `wrong_kernels`, in one line."""
     outcome = f"give wrong results for {', '.join(wrong)}" if wrong else "pass the numeric self-check"
     return f"the C kernels ({_native.COMPILER}, {_native.INSTRUCTION_SET}) {outcome}"
 

@@ -44,7 +44,7 @@ class A2C(OnPolicy):
         super().__init__(context)
         self._centring: Centring | None = None
         if self.settings.centre_gradients:
-            weight = rollout_weight(context.config, context.ranks)
+            weight = rollout_weight(context.config, context.ranks, context.group_size)
             self._centring = Centring(self.model.actor, context.statistics, weight)
             self.needs_tape = True
         # It is a tensor, so that a CUDA graph sees it change.

@@ -110,6 +110,8 @@ class Context:
     """The algorithm's own columns (3, `count_statistics`) of the statistics that are exchanged with the parameters."""
     rate: Callable[[], float]
     """Gives the learning rate for the ranks that take part, before warm-up and decay."""
+    group_size: int = 1
+    """The ranks that relay gradients among each other, this one included."""
     peers: Peers = field(default_factory=Peers)
     loop: Loop = field(default_factory=Loop)
     stopwatch: Stopwatch = field(default_factory=Stopwatch)

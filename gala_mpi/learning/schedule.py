@@ -7,6 +7,8 @@ from gala_mpi.settings import TrainConfig
 REFERENCE_SIMULATORS = 16
 # Beyond this many ranks the batch grows instead of being split further, and scaling by the ranks ends.
 MOST_RANKS = 64
+# At still higher rates even short runs learn less.
+MOST_BUDGET_SCALING = 2.5
 # A faster critic that sees only its own rank's few trajectories becomes unstable.
 MOST_CRITIC_SCALING = 2.0
 # The share of the budget, at its end, in which the learning rate falls.
@@ -27,6 +29,9 @@ def learning_rate(config: TrainConfig, ranks: float, group_size: int = 1) -> flo
         return learner.learning_rate
     sharing = 1.0 if exchange == "none" else max(ranks, 1)
     rate = learner.learning_rate
+    if learner.learning_rate_budget:
+        # A short run is held back by the distance that it covers, and a long one by the noise of its steps.
+        rate *= min(math.sqrt(max(learner.learning_rate_budget / config.run.total_steps, 1)), MOST_BUDGET_SCALING)
     if scaling == "ranks":
         sharing = max(min(sharing, MOST_RANKS) / group_size, 1)
     else:

@@ -142,6 +142,13 @@ class OnPolicySpec(AlgorithmSpec):
             yield ("warmup_from_zero",), "--learning-rate-warmup is 0"
         if config.policy.core != "none" or config.policy.network not in ("auto", MLP):
             yield ("critic_rate_factor", "initial_value_bias"), "actor and critic share their layers"
+        if ranks > 1 and (not self.can_relay(config, ranks) or config.run.device == "cuda"):
+            needs = "gossip on CPUs, --topology auto, and --learning-rate-scaling ranks or none"
+            yield ("relay_gradients",), f"it needs {needs}"
+
+    def can_relay(self, config: Sections, ranks: int) -> bool:
+        gossips = ranks > 1 and config.exchange.exchange == "gossip" and config.exchange.topology == "auto"
+        return gossips and config.learner.learning_rate_scaling in ("ranks", "none")
 
     def remedies_for_decline(self, config: Sections) -> list[str]:
         learner = config.learner
@@ -159,14 +166,11 @@ class PPOSpec(OnPolicySpec):
     """PPO: epochs of minibatches, after each rollout or with --interleave on a sliding window."""
 
     def unused_settings(self, config: Sections, ranks: int) -> Iterator[UnusedSettings]:
-        yield from super().unused_settings(config, ranks)
         if config.run.init_from:
             yield ("gamma_warmup",), "the critic of --init-from is trained"
         if not config.learner.interleave:
             yield ("relay_gradients",), "--interleave is off"
-        if ranks > 1 and (not self.can_relay(config, ranks) or config.run.device == "cuda"):
-            needs = "gossip on CPUs, --topology auto, and --learning-rate-scaling ranks or none"
-            yield ("relay_gradients",), f"it needs {needs}"
+        yield from super().unused_settings(config, ranks)
 
     def interleaves(self, learner: Mapping[str, object]) -> bool:
         return learner.get("interleave") is True
@@ -175,8 +179,7 @@ class PPOSpec(OnPolicySpec):
         return max(learner.rollout_steps, learner.epochs * learner.minibatches)
 
     def can_relay(self, config: Sections, ranks: int) -> bool:
-        gossips = ranks > 1 and config.exchange.exchange == "gossip" and config.exchange.topology == "auto"
-        return gossips and config.learner.interleave and config.learner.learning_rate_scaling in ("ranks", "none")
+        return config.learner.interleave and super().can_relay(config, ranks)
 
     def describe(self, config: Sections, ranks: int, rows: int) -> list[str]:
         learner = config.learner

@@ -89,7 +89,11 @@ def check_limits(config: TrainConfig, resumed: TrainConfig | None = None, most_s
 DEFAULT = "default"
 FLAG = "flag"
 # Pairs that state one quantity, and whose second is optional. Whoever gives only the first states all of it.
-PAIRS = DERIVED_FROM | {"replay_ratio": "replay_ratio_max", "history": "action_history"}
+PAIRS = DERIVED_FROM | {
+    "learning_rate": "learning_rate_budget",
+    "replay_ratio": "replay_ratio_max",
+    "history": "action_history",
+}
 
 
 class SourcedSettings:

@@ -49,6 +49,9 @@ class SharedSettings:
     where n counts the simulators of all ranks that share what they learn, as the GALA paper does; linear: multiply by
     that and by the root of the ranks that gossip. Under gossip a scaled rate falls when ranks are lost or have
     finished."""
+    learning_rate_budget: int | None = None
+    """The budget that --learning-rate suits. With fewer --total-steps, scaling raises the rate by the square root of
+    the ratio, up to 2.5 times. None: the budget plays no part."""
     learning_rate_max: float | None = None
     """Scaling does not raise the learning rate above this. None: no limit."""
     learning_rate_decay: Literal["none", "linear", "cooldown"] = "none"
@@ -92,6 +95,7 @@ class SharedSettings:
 
     def __post_init__(self) -> None:
         at_least(self, 1, "batch_steps", below=2**31)
+        at_least(self, 1, "learning_rate_budget")
         at_least(self, 1, "rollout_steps", below=2**20)
         above_zero(self, "learning_rate", "learning_rate_max", "max_grad_norm")
         # Smaller ones may be zero in float32, and a weight without a gradient would be 0 / 0.
@@ -141,6 +145,10 @@ class OnPolicySettings(CriticSettings):
     centre_rewards: bool = False
     """With --normalise-rewards: shift rewards so that values have a mean of zero, in a way that keeps the best policy.
     Off: scaled rewards are clipped to 10, so a large constant in them hides their differences."""
+    relay_gradients: bool = False
+    """A2C or interleaved PPO under gossip, on CPUs: groups of up to 32 ranks of a node also share their gradients,
+    without waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts
+    groups."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -164,9 +172,6 @@ class PPOSettings(OnPolicySettings):
     """PPO: learn from a sliding window of the last rollout-steps steps, with new advantages in each epoch. Under gossip
     the optimiser steps are spread through the rollout, and ranks mix between them. Off: classic PPO, which computes the
     advantages once, learns after the rollout and mixes once."""
-    relay_gradients: bool = False
-    """Interleaved PPO under gossip, on CPUs: groups of up to 32 ranks of a node also share their gradients, without
-    waiting. Only with --topology auto, and with --learning-rate-scaling none or ranks, which then counts groups."""
     epochs: int = 4
     """PPO: passes of an update over its rollout."""
     minibatches: int = 4

@@ -242,6 +242,7 @@ def _build_around(
         simulators=normalised,
         statistics=statistics,
         rate=lambda: learning_rate(config, exchange.share * comm.size, group_size),
+        group_size=group_size,
         peers=peers,
         loop=UpdateMonitor(
             position=position,

@@ -279,7 +279,7 @@ def _unused_settings(config: TrainConfig, ranks: int) -> Iterator[tuple[tuple[st
     yield foreign_settings(learner.algorithm), f"--algorithm is {learner.algorithm}"
     yield RMSPROP_SETTINGS if learner.optimiser == "adam" else spec.adam_settings, f"--optimiser is {learner.optimiser}"
     if learner.learning_rate_scaling == "none":
-        yield ("learning_rate_max",), "--learning-rate-scaling is none"
+        yield ("learning_rate_budget", "learning_rate_max"), "--learning-rate-scaling is none"
     if is_limited(config, ranks):
         limit = f"the scaled rate is at --learning-rate-max, {learner.learning_rate_max:g}"
         starts_warmup = learner.learning_rate_warmup and not learner.warmup_from_zero

@@ -87,3 +87,15 @@ def test_a_rank_steps_on_the_gradients_of_another_but_not_on_a_bad_one(one_mpi, 
     assert [table(tmp_path / "spoilt", "updates", rank)["divergences"][-1] for rank in range(2)] == [0, 1]
     norms = [table(tmp_path / name, "updates")["grad_norm"].max() for name in runs]
     assert norms[0] > 0 and norms[1:] == [0, 0]
+
+
+@pytest.mark.extended
+def test_a2c_on_minatar_relays_unless_a_topology_is_named(one_mpi, tmp_path):
+    """Rank 0 has no gradient of its own."""
+    args = ("--env", "MinAtar/Breakout-v1", "--total-steps", "3200", "--budget", "per-rank", "--record-every", "1")
+    args += ("--max-staleness", "0")
+    runs = {"relayed": args, "ring": (*args, "--topology", "ring")}
+    done = train_all(one_mpi, 2, runs, tmp_path, first=SPOILING)
+    assert done.stdout.count("learning rate 0.015, gradients relayed among 2") == 1
+    relayed, ring = (table(tmp_path / name, "updates")["grad_norm"].max() for name in runs)
+    assert relayed > 0 == ring

@@ -56,12 +56,17 @@ def count_means(config: LearnerConfig, policy: Policy) -> int:
     return sum(layer.weight.shape[1] for layer in _layers(policy))
 
 
-def rollout_weight(config: TrainConfig, ranks: int) -> float:
+def rollout_weight(config: TrainConfig, ranks: int, group_size: int = 1) -> float:
     """Return the weight of a rollout in the means. It is lower with few simulators per gradient.
 
     If m leans towards the samples of a step, taking W m off the bias moves the layer's mean output up its gradient.
+
+    Args:
+        config: The settings of a rank.
+        ranks: The number of learning ranks.
+        group_size: The ranks that relay gradients among each other.
     """
-    simulators = config.environment.simulators * (ranks if config.exchange.exchange == "allreduce" else 1)
+    simulators = config.environment.simulators * (ranks if config.exchange.exchange == "allreduce" else group_size)
     return NEWEST * min(simulators / ENOUGH_SIMULATORS, 1)
 
 

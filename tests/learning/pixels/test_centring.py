@@ -86,10 +86,11 @@ def test_means_begin_with_the_first_rollout_follow_later_ones_and_stay_finite() 
 
 
 @pytest.mark.parametrize(
-    ("exchange", "count", "weight"), [("gossip", 2, 0.025), ("gossip", 32, 0.2), ("allreduce", 2, 0.1)]
+    ("exchange", "count", "group_size", "weight"),
+    [("gossip", 2, 1, 0.025), ("gossip", 32, 1, 0.2), ("gossip", 2, 2, 0.05), ("allreduce", 2, 1, 0.1)],
 )
-def test_the_weight_of_a_rollout_goes_by_the_simulators_of_one_gradient(exchange, count, weight):
-    assert rollout_weight(parse(["--exchange", exchange, "--simulators", str(count)]), 4) == weight
+def test_the_weight_of_a_rollout_goes_by_the_simulators_of_one_gradient(exchange, count, group_size, weight):
+    assert rollout_weight(parse(["--exchange", exchange, "--simulators", str(count)]), 4, group_size) == weight
 
 
 def offset_after_fitting(weight):
