@@ -8,8 +8,9 @@ from statistics import mean
 import numpy as np
 
 from suite.peers import ZOO_A2C
+from suite.plants import Array
 from suite.results import OURS, Run
-from suite.tables.common import grouped, list_returns, markdown, matching, published, raw_file
+from suite.tables.common import grouped, list_scores, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
 # A2C and PPO after 4 M steps, from the monitor files in DLR-RM/rl-trained-agents.
@@ -52,8 +53,8 @@ def time_to_level_table() -> str:
 
 
 def rates_table() -> str:
-    """Tabulate every seed's final return in the sweep of the rate, as far as that has been run."""
-    runs = raw_file("rates")
+    """Tabulate A2C's final returns on MinAtar, with its defaults and in the sweep of its rate."""
+    runs = [*raw_file("rates"), *raw_file("minatar")]
     tasks = sorted({run.task for run in runs})
     rows = [
         [f"{steps:,}", *row]
@@ -61,26 +62,41 @@ def rates_table() -> str:
         for row in _rate_rows(group, tasks)
     ]
     games = [task.removeprefix("MinAtar/").removesuffix("-v1") for task in tasks]
-    return markdown(["Steps", "Job", "Base rate", *games, "Share"], rows)
+    return markdown(["Steps", "Job", "Rate, momentum", *games, "Share (each seed)"], rows)
 
 
 def _rate_rows(runs: Sequence[Run], tasks: Sequence[str]) -> Iterator[list[str]]:
-    """Yield a row for each job and rate of one budget, with its mean share of the best synchronous row's returns.
+    """Yield a row for each job and optimiser of one budget, with its share of the best synchronous row's returns.
 
-    The best row has the highest mean, once each game's returns are divided by their greatest.
+    Only seeds that have all games count. The best row has the highest mean, once each game's returns are divided by
+    their greatest.
     """
-    lines = dict(sorted(grouped(runs, "ranks", "learning_rate").items()))
-    means = {
-        line: np.array([mean(_returns(matching(group, task=task)) or [np.nan]) for task in tasks])
-        for line, group in lines.items()
-    }
-    synchronous = np.array([returns for (ranks, _), returns in means.items() if ranks == 1])
-    best = synchronous[np.nansum(synchronous / np.fmax.reduce(synchronous), 1).argmax()]
-    for (ranks, rate), group in lines.items():
-        job = "synchronous" if ranks == 1 else f"gossip on {ranks}"
-        cells = [list_returns(matching(group, task=task), ".1f", "; ") for task in tasks]
-        share = np.mean(means[ranks, rate] / best)
-        yield [job, str(rate), *cells, "" if np.isnan(share) else f"{share:.2f}"]
+    # For each row, the returns (seeds, games).
+    returns: dict[tuple[str, str], Array] = {}
+    for group in sorted(grouped(runs, "ranks", "label").values(), key=lambda group: _rate_order(group[0])):
+        seeds = [sorted(seed, key=lambda run: run.task) for seed in grouped(group, "seed").values()]
+        if whole := [_returns(seed) for seed in seeds if len(seed) == len(tasks)]:
+            returns[_rate_titles(group[0])] = np.array(whole)
+    synchronous = np.array([own.mean(0) for (job, _), own in returns.items() if job == METHODS["allreduce"]])
+    best = synchronous[(synchronous / synchronous.max(0)).mean(1).argmax()]
+    for titles, own in returns.items():
+        shares = (own / best).mean(1)
+        each = f" ({list_scores(shares)})" if len(shares) > 1 else ""
+        yield [*titles, *(f"{value:.1f}" for value in own.mean(0)), f"{shares.mean():.2f}{each}"]
+
+
+def _rate_order(run: Run) -> tuple[bool, int, float, float]:
+    """Put the sweep before the defaults, which set no rate."""
+    settings = run.settings
+    return "learning_rate" not in settings, run.ranks, settings.get("adam_beta1", 0), settings.get("learning_rate", 0)
+
+
+def _rate_titles(run: Run) -> tuple[str, str]:
+    """Name a run's job, and its optimiser's settings."""
+    if "learning_rate" not in run.settings:
+        return f"**gossip on {run.ranks}**", "default"
+    job = METHODS["allreduce"] if run.ranks == 1 else f"no relay on {run.ranks}"
+    return job, f"{run.get('learning_rate')}, {run.get('adam_beta1')}"
 
 
 def pong_methods_table() -> str:
