@@ -113,7 +113,7 @@ ADDED_IN_FORMAT_4: dict[str, dict[str, Any]] = {
 ADDED_IN_FORMAT_5: dict[str, dict[str, Any]] = {
     "run": {"acceptance_share": None, "baseline": [], "hands_over": False, "ignores_history": False},
     "environment": {"float32_history": True},
-    "learner": {"margins": 0.0},
+    "learner": {"learning_rate_budget": None, "margins": 0.0},
 }
 # Each table, with the last format that may lack its settings.
 ADDITIONS = (

@@ -20,7 +20,8 @@ SWEEPS = sorted((ROOT / "benchmarks/learning/sweeps").glob("*.toml"))
 def test_a_sweep_names_real_settings_and_has_its_published_runs(path):
     runs = read_list(str(path))
     settings = {name: value for run in runs for name, value in run.settings.items()}
-    flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in settings.items()]
+    switches = {"True": "--{}", "False": "--no-{}"}
+    flags = [switches.get(str(value), "--{}={}").format(name, value) for name, value in settings.items()]
     assert parse_options("train", [flag.replace("_", "-") for flag in flags])
     assert all(replace(run, version="") in runs for run in read(RESULTS / f"{path.stem}.jsonl"))
 

@@ -137,7 +137,8 @@ def test_unscaled_actions_have_a_penalty_only_on_request():
         ("relay_gradients", True, {"interleave": False}),
         ("critic_rate_factor", 3.0, {"core": "gru"}),
         ("relay_gradients", True, {"topology": "ring"}),
-        ("relay_gradients", True, {"preset": "a2c"}),
+        ("relay_gradients", True, {"preset": "a2c", "topology": "ring"}),
+        ("relay_gradients", True, {"preset": "sac"}),
     ],
 )
 def test_a_setting_without_effect_gets_one_warning(name, value, spoiler):
