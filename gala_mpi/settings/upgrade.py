@@ -154,6 +154,10 @@ def upgrade_settings(stored: Mapping[str, Any], version: int) -> dict[str, Any]:
     for title, name, old, new in REPLACED if version < 5 else ():
         if isinstance(section := sections.get(title), dict) and section.get(name) == old:
             section[name] = new
+    match sections:
+        case {"learner": {"algorithm": "a2c", "relay_gradients": True}} if version < 5:
+            # A2C ignored this setting.
+            sections["learner"]["relay_gradients"] = False
     return sections
 
 

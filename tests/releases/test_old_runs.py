@@ -29,7 +29,7 @@ from gala_mpi.runs.reader import RunError
 from gala_mpi.runs.run_folder import saved_config
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.files import CONFIG_HEADER, as_toml, load_preset, read_config
-from gala_mpi.settings.upgrade import CONFIG_FORMAT
+from gala_mpi.settings.upgrade import CONFIG_FORMAT, upgrade_settings
 from gala_mpi.train.configure import read_sources
 
 of_format_1 = pytest.mark.parametrize("run", [FIRST, SECOND], indirect=True)
@@ -202,6 +202,12 @@ def test_a_run_whose_rule_for_the_rate_is_gone_resumes_with_the_papers(run, scal
     stored = (ROOT / "tests/settings/stored/58a1182-atari.toml").read_text()
     (run / "config.1.toml").write_text(stored.replace('"linear"', f'"{scaling}"'))
     assert parse(["--resume", str(run)]).learner.learning_rate_scaling == "sqrt"
+
+
+@pytest.mark.parametrize(("algorithm", "version", "relays"), [("a2c", 4, False), ("a2c", 5, True), ("ppo", 4, True)])
+def test_a_run_that_ignored_the_relay_goes_on_without_it(algorithm, version, relays):
+    stored = {"learner": {"algorithm": algorithm, "relay_gradients": True}}
+    assert upgrade_settings(stored, version)["learner"]["relay_gradients"] == relays
 
 
 def test_an_old_run_loses_no_work_by_its_old_defaults_and_as_a_preset_rounds_no_history(run):
