@@ -24,7 +24,8 @@ from gala_mpi.learning.pixels.tuning import keep_freed_memory, speed_of_bfloat16
 from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 from gala_mpi.learning.rollout.collector import Collector
 from gala_mpi.learning.rollout.devices import Column
-from gala_mpi.learning.rollout.engines import Kernels, Scalar, autograd_requested, can_fuse
+from gala_mpi.learning.rollout.engines import Scalar, autograd_requested
+from gala_mpi.learning.rollout.fused import Kernels, can_fuse
 from gala_mpi.learning.rollout.steps import Rollout
 from gala_mpi.learning.schedule import critic_factor, decayed
 from gala_mpi.settings.learner import LOWER_RATE

@@ -13,8 +13,8 @@ Without gossip the window is the rollout, and the epochs follow it, so an all-re
 --no-interleave gives classic PPO: the epochs always follow the rollout, and use the values that it has given. This
 saves a large network a forward pass in each epoch. Advantages are then standardised in each minibatch.
 
-`total_loss` defines the loss, with a function for each term. For small dense networks on a CPU, `src/learning/dense.c`
-computes the same much faster, and those functions are not called. **To train with an edit to them, set
+`total_loss` defines the loss, with a function for each term. On a CPU, `src/learning/dense.c` computes the same much
+faster for most networks, and those functions are not called. **To train with an edit to them, set
 GALA_MPI_AUTOGRAD=1.** `tests/learning/test_references.py` fails while the two differ.
 """
 
@@ -232,10 +232,11 @@ class PPO(OnPolicy):
         if not self.settings.interleave:
             epoch.standardise(rows)
         weight = 1 / (math.prod(rows.shape) * epoch.valid_share)
+        memory = epoch.window.states, epoch.window.begins
         return self.collector.passes.gradient(
             self.flat.grad,
             lambda: self._loss(epoch, rows, weight),
-            lambda: Minibatch(epoch.columns, rows, (weight, *self._coefficients)),
+            lambda: Minibatch(epoch.columns, rows, (weight, *self._coefficients), memory),
         )
 
     def _loss(self, epoch: Epoch, rows: Column, weight: float) -> tuple[torch.Tensor, Terms]:

@@ -32,7 +32,7 @@ from gala_mpi.learning.pixels.frames import count_pixels, normalise_frames
 from gala_mpi.learning.pixels.tuning import describe_precision, precision_for
 from gala_mpi.learning.policies.networks import Model, Policy, parameter_generator, unused_settings
 from gala_mpi.learning.policies.normalisation import normalised, shared_moments
-from gala_mpi.learning.rollout.engines import MOST_PARAMETERS
+from gala_mpi.learning.rollout.fused import MOST_PARAMETERS
 from gala_mpi.mpi.collective import on_all_ranks
 from gala_mpi.runs.run_folder import RunInfo
 from gala_mpi.settings import TrainConfig

@@ -177,8 +177,12 @@ OUT_OF_LINE void backward(const struct dense *policy, const struct layer *first,
             add_product(outputs, (struct product){width, count, inputs}, (struct strided){y, n, 1}, by_row,
                         grad + layer->weight + at);
         }
-        if (layer == first)
+        if (layer == first) {
+            for (size_t r = 0; block->by_observations && r < count; r++)
+                add_product(1, (struct product){inputs, outputs, inputs}, (struct strided){y + r, 0, n},
+                            policy->data + layer->weight, block->by_observations + (size_t)block->rows[r] * inputs);
             return;
+        }
         memset(below, 0, inputs * n * sizeof *below);
         struct strided transposed = {policy->data + layer->weight, 1, inputs};
         add_product(inputs, (struct product){n, outputs, n}, transposed, y, below);
@@ -334,7 +338,9 @@ void dense_gradient(const struct dense *policy, const struct minibatch *batch, c
             if (batch->valid[batch->rows[next]])
                 rows[count++] = batch->rows[next];
         size_t n = padded(count);
-        struct minibatch block = {.observations = batch->observations, .rows = rows, .count = count};
+        struct minibatch block = *batch;
+        block.rows = rows;
+        block.count = count;
         gather((size_t)actor->inputs, count, batch->observations, rows, scratch);
         float *out = forward(policy, actor, n, scratch), weight = loss->weight;
         for (size_t r = 0; r < count; r++) {

@@ -1,4 +1,5 @@
-/* A policy of two multilayer perceptrons, actor and critic: acting, and PPO's or A2C's loss with its gradient. */
+/* A policy of two multilayer perceptrons, actor and critic: acting, and PPO's or A2C's loss with its gradient. With one
+ * layer each they are the heads of a larger network, whose features are then the observations. */
 #ifndef GALA_MPI_DENSE_H
 #define GALA_MPI_DENSE_H
 
@@ -31,6 +32,8 @@ struct minibatch {
     const uint8_t *valid;
     const int64_t *rows;
     size_t count;
+    /* Laid out as the observations are. Unless it is NULL, the loss's gradient by them is added to it. */
+    float *by_observations;
 };
 
 /* Each valid row counts `weight` times. A negative `clip_range` selects A2C's loss, which reads no log_probs.

@@ -125,11 +125,14 @@ def dense_act(network, observations, noise, actions, log_probs, /):
     kernels.dense_act(&net.policy, count, inputs.view.buf, draws, picked, logs, dense_scratch(args, &net.policy, count))
 
 
-def dense_gradient(network, observations, actions, log_probs, advantages, returns, valid, rows, grad, loss, /):
+def dense_gradient(
+    network, observations, actions, log_probs, advantages, returns, valid, rows, grad, loss, by_observations=None, /
+):
     """Write into `grad` the gradient of the loss of those `rows` (int64) of n transitions that are `valid` (bool).
 
     `loss` is (weight of a row, clip range, value weight, entropy weight[, KL penalty, action penalty]); a negative clip
-    range selects A2C. Returns the policy loss, value loss, entropy, KL divergence and clip fraction.
+    range selects A2C. The gradient by the observations is written into `by_observations`, if that is given. Returns the
+    policy loss, value loss, entropy, KL divergence and clip fraction.
     """
     cdef Arguments args = new_arguments()
     if len(loss) not in (4, 5, 6):
@@ -155,6 +158,10 @@ def dense_gradient(network, observations, actions, log_probs, advantages, return
     check_indices(&batch, &net.policy, count)
     cdef float *out = args.floats(grad, "grad", net.size, WRITE)
     cdef void *scratch = dense_scratch(args, &net.policy, batch.count)
+    batch.by_observations = NULL
+    if by_observations is not None:
+        batch.by_observations = args.floats(by_observations, "by_observations", inputs.count, WRITE)
+        memset(batch.by_observations, 0, inputs.count * sizeof(float))
     cdef double terms[c.TERMS]
     memset(terms, 0, sizeof(terms))
     memset(out, 0, net.size * sizeof(float))

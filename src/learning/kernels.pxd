@@ -28,6 +28,7 @@ cdef extern from "kernels.h":
         const float *returns
         const int64_t *rows
         size_t count
+        float *by_observations
     struct loss:
         float weight, clip_range, value_weight, entropy_weight, kl_penalty, action_penalty
 

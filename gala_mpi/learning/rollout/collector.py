@@ -17,7 +17,8 @@ from gala_mpi.learning.algorithm import Loop
 from gala_mpi.learning.pixels.tape import Tape, serves
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.devices import Column, OnCpu, OnGpu, as_column
-from gala_mpi.learning.rollout.engines import Choices, Engine, Fused, Kernels, Recomputation
+from gala_mpi.learning.rollout.engines import Choices, Engine, Recomputation
+from gala_mpi.learning.rollout.fused import Fused, FusedHeads, Kernels
 from gala_mpi.learning.rollout.steps import (
     LARGEST_BYTES,
     Rollout,
@@ -58,8 +59,10 @@ def make_passes(
         kernels: The kernels of the fused path, if that is to be taken.
     """
     count = len(observations)
-    if kernels is not None:
+    if kernels is not None and len(policy.heads) == 2:
         return Fused(policy, kernels, steps, count, groups)
+    if kernels is not None and several:
+        return FusedHeads(policy, kernels, steps, observations, groups)
     if serves(policy) and not several:
         return Tape(policy, steps, count, dtype, groups)
     return Recomputation(

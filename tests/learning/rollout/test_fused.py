@@ -45,6 +45,37 @@ def test_gradients_and_terms_are_those_of_autograd(algorithm, seed, case):
     torch.testing.assert_close(*found, rtol=1e-3, atol=2e-5, equal_nan=True)
 
 
+def own_body(space):
+    return torch.nn.Sequential(torch.nn.Linear(space.shape[0], 11), torch.nn.GELU())
+
+
+def body_without_parameters(space):
+    return torch.nn.Identity()
+
+
+BODIES = {
+    "own": (PolicyConfig(network=f"{__name__}:own_body"), None),
+    "no parameters": (PolicyConfig(network=f"{__name__}:body_without_parameters"), None),
+    "lstm": (PolicyConfig(hidden=(9,), core="lstm", core_size=7), None),
+    "image": (PolicyConfig(network="small-cnn"), spaces.Box(0, 255, (8, 8, 1), np.uint8)),
+}
+
+
+@pytest.mark.parametrize("actions", ACTIONS[1:], ids=["discrete", "continuous"])
+@pytest.mark.parametrize("algorithm", ["ppo", "interleaved, penalised"])
+@pytest.mark.parametrize("body", BODIES)
+def test_fused_heads_give_any_body_the_gradient_of_autograd(body, algorithm, actions):
+    config = replace(LEARNERS[algorithm], rollout_steps=50, optimiser="rmsprop-tf", learning_rate=0.02)
+    results = []
+    for fused in (True, False):
+        rank = toy_rank(config, *BODIES[body], actions, count=3, fused=fused)
+        assert ("fused" in rank.learner.engine) == fused
+        losses = [float(term) for term in vars(rank.update()).values()]
+        results.append((torch.stack(rank.gradients), torch.tensor(losses), rank.flat.data))
+    assert results[0][0].abs().max() > 0.01
+    torch.testing.assert_close(*results, rtol=1e-3, atol=2e-5, equal_nan=True)
+
+
 @pytest.mark.parametrize("algorithm", LEARNERS)
 def test_the_probability_floor_has_the_gradient_of_autograd(algorithm):
     """It lies between the even odds of two options and those of nine."""
