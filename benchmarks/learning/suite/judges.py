@@ -90,12 +90,13 @@ class Curve(gala_mpi.Callback):
         self.next_steps = max(GROWTH * steps, steps + 1)
         self.has_ended = reached or time_s >= self._procedure.most_s
 
-    def finish(self, run: Run, folder: Path | None, base_controller: Any) -> Run:
+    def finish(self, run: Run, folder: Path | None, keywords: dict[str, Any]) -> Run:
         """Return the result of gala-mpi's run in `folder`, which is None if it has diverged."""
         if self._procedure.goal is None or not self._points:
             for steps, policy in self._policies.items():
                 self.add(steps, 0.0, greedy(policy))
-            last = greedy(gala_mpi.load_policy(folder, base_controller=base_controller)) if folder else None
+            own_code = {name: keywords.get(name) for name in ("base_controller", "network")}
+            last = greedy(gala_mpi.load_policy(folder, **own_code)) if folder else None
             self.add(run.steps, math.nan, last)
         return self.result(run)
 

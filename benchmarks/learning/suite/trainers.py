@@ -205,7 +205,7 @@ def train_ours(run: Run, folders: Folders) -> Run:
     if keywords.get("algorithm") == "auto":
         run = replace(run, measures=run.measures | describe_choice(result))
     if task.judge == "suite":
-        run = curve.finish(run, None if result.diverged else out, keywords.get("base_controller"))
+        run = curve.finish(run, None if result.diverged else out, keywords)
     elif isinstance(task, ProcessTask) and not result.diverged:
         run = judges.judge_process(run, task, folders.built, partial(judges.greedy, gala_mpi.load_policy(out)))
     elif is_game or not result.diverged:
