@@ -30,7 +30,7 @@ from gala_mpi.settings.schema import STORED, as_text, flat_values
 from gala_mpi.settings.sections import MLP, NETWORKS
 from gala_mpi.train.auto import choose_again, find_unsuited, read_run
 from gala_mpi.train.configure import Resolution, ignored
-from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces
+from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces, measure_own_network
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 
@@ -101,7 +101,8 @@ def _read_spaces(resolution: Resolution, raw: Simulators, ranks: int, done: int)
     spec = spec_for(config.learner.algorithm)
     check_spaces(config, view.observations, view.actions)
     settings.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
-    settings.assign_changes(for_spaces(config, view.observations, view.actions), "derived from the spaces")
+    own_width = measure_own_network(config, view.observations, view.actions)
+    settings.assign_changes(for_spaces(config, view.observations, view.actions, own_width), "derived from the spaces")
     if config.environment.action_masks is None and not view.actions.choices:
         # For discrete actions only a reset tells.
         settings.assign({"action_masks": False}, "derived from the spaces")

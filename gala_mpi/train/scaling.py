@@ -19,7 +19,7 @@ from gala_mpi.units import format_count
 
 # The presets' learning rates suit hidden layers of this width. Adam moves a unit in proportion to its inputs.
 REFERENCE_WIDTH = 64
-# What a convolutional or custom network counts as.
+# What a network on images counts as, and the most that a user's own network does.
 LARGE_WIDTH = 256
 DISCRETE_ENTROPY_WEIGHT = 0.01
 DENSE_EPOCHS = 12
@@ -42,8 +42,32 @@ def check_spaces(config: TrainConfig, observations: Observations, actions: Actio
         algorithm_class(config.learner.algorithm).check_spaces(config, observations, actions)
 
 
-def for_spaces(config: TrainConfig, observations: Observations, actions: Actions) -> TrainConfig:
-    """Choose the settings that `from_spaces` names, and empty that list."""
+def measure_own_network(config: TrainConfig, observations: Observations, actions: Actions) -> int:
+    """Make a user's network, and return the most inputs or outputs of its layers. Raises ConfigError.
+
+    The result is LARGE_WIDTH, and nothing is made, if there is no such network or the rate does not depend on it.
+    """
+    if ":" not in config.policy.network or "learning_rate" not in config.learner.from_spaces:
+        return LARGE_WIDTH
+    # A dry run of a built-in network need not import torch.
+    from gala_mpi.learning.policies.networks import make_policy, parameter_generator
+
+    policy = make_policy(config.policy, observations, actions, parameter_generator(config.run.seed))
+    weights = *policy.body.parameters(), *policy.heads.parameters()
+    return max(side for weight in weights for side in weight.shape)
+
+
+def for_spaces(
+    config: TrainConfig, observations: Observations, actions: Actions, own_width: int = LARGE_WIDTH
+) -> TrainConfig:
+    """Choose the settings that `from_spaces` names, and empty that list.
+
+    Args:
+        config: The run's settings.
+        observations: What the policy observes.
+        actions: What it chooses.
+        own_width: What `measure_own_network` gives.
+    """
     policy = config.policy
     learner = config.learner
     is_new = config.run.resume is None and config.run.init_from is None
@@ -56,7 +80,7 @@ def for_spaces(config: TrainConfig, observations: Observations, actions: Actions
     hidden = spec_for(learner.algorithm).hidden_widths(policy)
     width = max(*hidden, REFERENCE_WIDTH, 0 if policy.core == "none" else policy.core_size)
     if custom or images:
-        width = max(width, LARGE_WIDTH)
+        width = max(width, LARGE_WIDTH if images else min(own_width, LARGE_WIDTH))
     # One-hot codes are well scaled as they are, and a custom network may read its inputs as indices.
     plain = custom or not len(observations.numbers) or (_is_discrete(observations.space) and not dense_planes)
     two_networks = policy.core == "none" and not (custom or images)

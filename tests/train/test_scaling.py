@@ -24,7 +24,7 @@ from gala_mpi.settings.files import load_preset
 from gala_mpi.settings.resolve import for_ranks
 from gala_mpi.train.configure import read_settings
 from gala_mpi.train.mix_pacing import REMEMBERED, MixPacer
-from gala_mpi.train.scaling import budget_warning, for_spaces
+from gala_mpi.train.scaling import budget_warning, for_spaces, measure_own_network
 
 RATE = load_preset("ppo").learner.learning_rate
 
@@ -187,6 +187,25 @@ def test_a_small_value_gain_gives_a_flat_critic_beside_the_same_actor(core):
 def test_what_the_spaces_choose(args, shown, actions, expected):
     learner = for_spaces(configured(args), Observations.of(shown), Actions.of(actions)).learner
     assert (learner.learning_rate, learner.entropy_weight, learner.normalise_observations) == expected
+
+
+def narrow(space):
+    return torch.nn.Sequential(torch.nn.LazyLinear(32), torch.nn.ELU())
+
+
+def wider(space):
+    return torch.nn.Sequential(torch.nn.LazyLinear(128), torch.nn.ELU(), torch.nn.Linear(128, 8))
+
+
+@pytest.mark.parametrize(
+    ("network", "inputs", "expected"),
+    [("narrow", 3, RATE), ("wider", 3, RATE / 2), ("narrow", 128, RATE / 2), ("narrow", 2000, RATE / 4)],
+)
+def test_the_rate_suits_the_width_of_a_users_network(network, inputs, expected):
+    """With a quarter of the rate, two layers of 64 did not learn Pendulum in 60,000 steps."""
+    config = configured(f"--network {__name__}:{network}")
+    task = Observations.of(spaces.Box(0, 1, (inputs,))), Actions.of(spaces.Discrete(2))
+    assert for_spaces(config, *task, measure_own_network(config, *task)).learner.learning_rate == expected
 
 
 @pytest.mark.parametrize("args", ["", "--minibatches 4", "--no-interleave", "--core gru", "--preset lunarlander"])
