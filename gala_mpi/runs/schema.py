@@ -300,8 +300,8 @@ READING = {
     "grad_norm": "a few times `--max-grad-norm` at most. Bad: far above it for long, 0, or not a number",
     "update_norm": "a small, steady share of the parameters' norm (table `sketches`). Bad: 0, or jumps. NaN alone: not "
     "measured, in the last row of a rank that diverged",
-    "explained_variance": "rises towards 1. Bad: 0 to four digits for hundreds of updates: the critic is dead. NaN "
-    "alone: as `update_norm`",
+    "explained_variance": "rises towards 1, but may be negative on a rank with one simulator, whose few returns hardly "
+    "vary. Bad: 0 to four digits for hundreds of updates: the critic is dead. NaN alone: as `update_norm`",
     "policy_divergence": "around 0.01. Bad: 0.1 and more: smaller steps, or `--target-divergence`. NaN with A2C",
     "clip_fraction": "0.05 to 0.2. Bad: 0, or half and more. NaN with A2C",
     "dead_units": "below 0.1, and steady. Bad: it rises for long: the network can learn ever less. NaN where there is "

@@ -45,10 +45,9 @@ class SharedSettings:
     """Base learning rate, which --learning-rate-scaling adjusts to the size of the job."""
     learning_rate_scaling: Literal["sqrt", "linear", "ranks", "none"] = "sqrt"
     """Leave this to the preset. ranks: the rule for gossip, which multiplies the learning rate by the square root of
-    the number of ranks, up to 64; none: use the rate as it is. For Atari's presets, sqrt: multiply by sqrt(n / 16),
-    where n counts the simulators of all ranks that share what they learn, as the GALA paper does; linear: multiply by
-    that and by the root of the ranks that gossip. Under gossip a scaled rate falls when ranks are lost or have
-    finished."""
+    the number of ranks, up to 64; none: use the rate as it is. For the GALA paper's preset, sqrt: multiply by
+    sqrt(n / 16), where n counts the simulators of all ranks that share what they learn; linear: multiply by that and by
+    the root of the ranks that gossip. Under gossip a scaled rate falls when ranks are lost or have finished."""
     learning_rate_budget: int | None = None
     """The budget that --learning-rate suits. With fewer --total-steps, scaling raises the rate by the square root of
     the ratio, up to 2.5 times. None: the budget plays no part."""

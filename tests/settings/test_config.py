@@ -329,27 +329,27 @@ def test_options_that_change_nothing_are_told(args: str, why: str, caplog: pytes
 @pytest.mark.parametrize(
     ("args", "ranks", "told"),
     [
-        ("--learning-rate 5e-4", 32, True),
+        ("--learning-rate 2e-3", 32, True),
         ("", 32, False),
-        ("--learning-rate 5e-4", 7, False),
+        ("--learning-rate 2e-3", 7, False),
         ("--learning-rate 0.01", 32, False),
-        ("--learning-rate 5e-4 --exchange allreduce", 32, False),
+        ("--learning-rate 2e-3 --exchange allreduce", 32, False),
         ("--learning-rate 0.005 --exchange none", 32, False),
-        ("--learning-rate 5e-4 --preset gala-atari", 32, False),
+        ("--learning-rate 2e-3 --preset gala-atari", 32, False),
     ],
 )
 def test_a_rate_that_the_limit_hides_is_told(
     args: str, ranks: int, told: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     read_settings([*args.split(), "--simulators", "16"], ranks)
-    why = "the scaled rate is at --learning-rate-max, 0.004"
+    why = "the scaled rate is at --learning-rate-max, 0.006"
     assert caplog.messages == [f"--learning-rate: ignored because {why}"] * told
 
 
 @pytest.mark.parametrize("warmup", [0, 200])
 @pytest.mark.parametrize("start", ["--warmup-from-zero", "--no-warmup-from-zero"])
 def test_a_hidden_rate_is_said_to_count_only_in_a_warm_up_that_starts_from_it(warmup, start, caplog):
-    read_settings(["--learning-rate", "5e-4", "--simulators", "16", "--learning-rate-warmup", str(warmup), start], 32)
+    read_settings(["--learning-rate", "2e-3", "--simulators", "16", "--learning-rate-warmup", str(warmup), start], 32)
     (said,) = (message for message in caplog.messages if message.startswith("--learning-rate:"))
     assert ("warm-up" in said) == (warmup > 0 and start == "--no-warmup-from-zero")
 

@@ -265,7 +265,8 @@ def test_a_rate_is_not_called_ignored_where_a_relay_or_the_critic_goes_by_it(mor
         ("--preset gala-atari", "exchange: gossip over topology ring\n"),
         ("--preset gala-atari", "warning: a ring of 32 ranks mixes slowly"),
         ("--preset classic-a2c", "topology one-peer-exponential (auto); hierarchical if"),
-        ("--preset atari", "learning rate 0.004 (--learning-rate-max holds it below 0.00792)"),
+        ("--preset atari", "learning rate 0.0056, "),
+        ("--preset atari --lr 0.0014", "learning rate 0.006 (--learning-rate-max holds it below 0.00792)"),
     ],
 )
 def test_a_dry_run_names_the_topology_and_a_limit_that_holds_the_rate(args, said):

@@ -48,11 +48,12 @@ RATE = load_preset("ppo").learner.learning_rate
         ("--preset lunarlander", 32, (1, 64, 0.002 * math.sqrt(32), 0.2)),
         ("--preset lunarlander", 1024, (1, 32, 0.002 * 8, 0.2)),
         ("--preset lunarlander --exchange allreduce", 32, (1, 64, 0.002, 0.2)),
-        ("--env ALE/Pong-v5", 2, (32, 5, 0.00198, 0.2)),
-        ("--env ALE/Pong-v5", 8, (8, 5, 0.00396, 0.2)),
-        ("--env ALE/Pong-v5", 32, (2, 5, 0.004, 0.2)),
-        ("--env ALE/Pong-v5 --learning-rate-max 0.01", 32, (2, 5, 0.00792, 0.2)),
-        ("--env ALE/Pong-v5 --simulators 16", 32, (16, 5, 0.004, 0.2)),
+        ("--env ALE/Pong-v5", 2, (16, 10, 0.0014, 0.2)),
+        ("--env ALE/Pong-v5", 8, (4, 10, 0.0028, 0.2)),
+        ("--env ALE/Pong-v5", 32, (1, 10, 0.0056, 0.2)),
+        ("--env ALE/Pong-v5", 64, (1, 10, 0.006, 0.2)),
+        ("--env ALE/Pong-v5 --learning-rate-max 0.01", 64, (1, 10, 0.00792, 0.2)),
+        ("--env ALE/Pong-v5 --simulators 16", 32, (16, 10, 0.0056, 0.2)),
         ("--preset atari-ppo --total-simulators 64 --rollout-steps 5", 64, (1, 5, 0.00025, 0.1)),
         ("--preset atari-ppo --total-simulators 64 --core lstm", 32, (2, 128, 0.00025, 0.1)),
         ("--env MinAtar/Freeway-v1", 32, (2, 5, 0.006 * math.sqrt(32), 0.2)),
@@ -97,7 +98,7 @@ def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
 
 @pytest.mark.parametrize(
     ("args", "ranks", "updates", "budget"),
-    [("--preset lunarlander", 512, "37", 3_276_800), ("--env ALE/Pong-v5", 1024, "1,954", 51_200_000)],
+    [("--preset lunarlander", 512, "37", 3_276_800), ("--env ALE/Pong-v5", 1024, "977", 102_400_000)],
 )
 def test_a_batch_that_grows_with_the_ranks_gets_a_warning_that_its_remedies_end(args, ranks, updates, budget):
     warning = budget_warning(configured(args, ranks), ranks)
