@@ -1,4 +1,4 @@
-"""Write the results of learning from their raw files into the README and the manual, and draw the plants' curves.
+"""Write the results of learning from their raw files into the README and the manual, and draw their figures.
 
     python benchmarks/learning/publish.py
 
@@ -25,6 +25,7 @@ from harness.launch import ROOT
 from suite.results import CONTROLLER
 from suite.tables import budgets, games, guides, plants, processes, scores, times
 from suite.tables.common import markdown, published, raw_file
+from suite.tables.curves import draw_sweep
 from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
 
 DOCS = ROOT / "docs"
@@ -91,7 +92,10 @@ GENERATED: dict[str, Callable[[], str]] = {
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
     "Atari": games.atari_table,
+    "Pong": games.pong_table,
     "rates": games.rates_table,
+    "rates of the paper's method": games.paper_rates_table,
+    "uneven steps": games.uneven_steps_table,
     "time to a level": games.time_to_level_table,
     "Pong, methods": games.pong_methods_table,
     "robustness": games.robustness_table,
@@ -115,6 +119,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.parse_args()
     plants.draw_plants(raw_file("plants"), ROOT / "docs" / "figures" / "plants.svg")
+    draw_sweep(raw_file("paper-rates"), ROOT / "docs" / "figures" / "rates.svg", "learning_rate")
     for page in PAGES:
         before = page.read_text("utf-8")
         try:

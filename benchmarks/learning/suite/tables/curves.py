@@ -49,7 +49,7 @@ def draw_sweep(runs: Sequence[Run], path: Path, setting: str) -> None:
     lines: dict[tuple[str, str], list[Run]] = {}
     for run, own in zip(runs, options, strict=True):
         title = "\n".join([run.task, *(f"{name}={own[name]}" for name in varied if name in own)])
-        job = f"{run.exchange} on {run.ranks}" if run.ranks > 1 else "one rank"
+        job = f"{run.exchange} on {run.ranks}" if run.ranks > 1 else "one rank (synchronous)"
         lines.setdefault((title, job), []).append(run)
 
     def draw_line(panel: Any, line: Sequence[Run], **look: Any) -> None:
@@ -61,6 +61,8 @@ def draw_sweep(runs: Sequence[Run], path: Path, setting: str) -> None:
         bounds = list(map(np.min, returns)), list(map(np.max, returns))
         panel.fill_between(values, *bounds, color=look["color"], alpha=0.15, linewidth=0)
         panel.set_xscale("log")
+        panel.set_xticks(values, [f"{value:g}" for value in values])
+        panel.minorticks_off()
 
     _draw_panels(lines, path, draw_line, setting)
 

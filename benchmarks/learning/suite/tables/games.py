@@ -13,14 +13,8 @@ from suite.results import OURS, Run
 from suite.tables.common import grouped, list_scores, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
-# A2C and PPO after 4 M steps, from the monitor files in DLR-RM/rl-trained-agents.
-PUBLISHED = {
-    "Breakout": (18, 166),
-    "Qbert": (1344, 4281),
-    "SpaceInvaders": (356, 657),
-    "Seaquest": (813, 879),
-    "BeamRider": (834, 1810),
-}
+# A2C and PPO after 600,000 steps: the mean of the last 100 episodes in the monitor files of DLR-RM/rl-trained-agents.
+PUBLISHED = {"Breakout": (2, 17), "Seaquest": (464, 740)}
 METHODS = {"gossip": "gossip", "allreduce": "synchronous"}
 
 
@@ -30,7 +24,7 @@ def atari_table() -> str:
     for game, others in PUBLISHED.items():
         seeds = "; ".join(_atari_return(run.mean_return) for run in published("atari", task=f"ALE/{game}-v5"))
         rows.append([game, seeds or "not run", *(f"{value:,}" for value in others)])
-    return markdown(["Game", "8 ranks, 4 M steps", "Published A2C", "Published PPO"], rows)
+    return markdown(["Game", "gala-mpi on 8 ranks", "Published A2C", "Published PPO"], rows)
 
 
 def _atari_return(value: float | None) -> str:
@@ -47,9 +41,42 @@ def _spreads_table(runs: Sequence[Run], keys: dict[str, str], numbers: Sequence[
 
 
 def time_to_level_table() -> str:
-    """Tabulate A2C's steps to a level on MinAtar Breakout."""
-    keys = {"preset": "preset", "ranks": "ranks", "method": "exchange"}
-    return _spreads_table(raw_file("time-to-level"), keys, ["steps_to_level", "mean_return", "correlation"])
+    """Tabulate the steps of the paper's method to a level on MinAtar Breakout, and how alike its gradients are."""
+    numbers = ["steps_to_level", "mean_return", "correlation"]
+    return _spreads_table(raw_file("time-to-level"), {"method": "exchange"}, numbers)
+
+
+def pong_table() -> str:
+    """Tabulate the steps in which each seed of the default job has reached its level on Pong."""
+    rows = [[str(run.seed), spread([run], "steps_to_level") or "not reached"] for run in published("pong-32")]
+    return markdown(["Seed", "Steps to a return of 15"], rows)
+
+
+def uneven_steps_table() -> str:
+    """Tabulate each seed's seconds and steps to the level and to the run's stop, if steps take uneven times."""
+    rows = []
+    for (exchange,), runs in grouped(raw_file("uneven-steps"), "exchange").items():
+        numbers = (
+            [run.get(name) for run in runs] for name in ("seconds_to_level", "steps_to_level", "seconds", "steps")
+        )
+        rows.append([METHODS[str(exchange)], *("; ".join(f"{one:,.0f}" for one in seeds) for seeds in numbers)])
+    return markdown(["Exchange", "Seconds to a return of 4", "Steps", "Seconds to 4.5", "Steps"], rows)
+
+
+def paper_rates_table() -> str:
+    """Tabulate the final returns of the paper's ring and of synchronous A2C at each rate. The best ones are bold."""
+    runs = sorted(raw_file("paper-rates"), key=lambda run: (run.task, run.ranks, run.get("learning_rate")))
+    rows = []
+    for line in grouped(runs, "task", "ranks").values():
+        returns = _returns(line)
+        cells = [f"**{one:.1f}**" if one == np.nanmax(returns) else f"{one:.1f}" for one in returns]
+        rows.append([_game(line[0].task), "synchronous" if line[0].ranks == 1 else "ring", *cells])
+    rates = sorted({run.get("learning_rate") for run in runs})
+    return markdown(["Game", "Method", *map(str, rates)], rows)
+
+
+def _game(task: str) -> str:
+    return task.removeprefix("MinAtar/").removesuffix("-v1")
 
 
 def rates_table() -> str:
@@ -61,8 +88,7 @@ def rates_table() -> str:
         for (steps,), group in sorted(grouped(runs, "total_steps").items())
         for row in _rate_rows(group, tasks)
     ]
-    games = [task.removeprefix("MinAtar/").removesuffix("-v1") for task in tasks]
-    return markdown(["Steps", "Job", "Rate, momentum", *games, "Share (each seed)"], rows)
+    return markdown(["Steps", "Job", "Rate, momentum", *map(_game, tasks), "Share (each seed)"], rows)
 
 
 def _rate_rows(runs: Sequence[Run], tasks: Sequence[str]) -> Iterator[list[str]]:
@@ -105,9 +131,9 @@ def pong_methods_table() -> str:
 
 
 def epsilon_ball_table() -> str:
-    """Tabulate the consensus distance under the default preset, with its bounds."""
-    runs = published("epsilon-ball", preset="atari")
-    return _spreads_table(runs, {"ranks": "ranks"}, ["radius", "expected", "bound"])
+    """Tabulate the consensus distance in the paper's ring, with its bounds."""
+    runs = published("epsilon-ball", exchange="gossip")
+    return _spreads_table(runs, {"ranks": "ranks", "rate": "learning_rate"}, ["radius", "expected", "bound"])
 
 
 def robustness_table() -> str:
