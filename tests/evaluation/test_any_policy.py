@@ -32,7 +32,7 @@ RUNS = {
     "own-network": (*MINATAR, *VIEWING),
     "impala": (*MINATAR, "--network", "impala", "--hidden", "7"),
     "atari": (*SHORT, "--preset", "gala-atari", "--env", "ALE/SpaceInvaders-v5"),
-    "frames": (*SHORT, "--preset", "atari", "--normalise-rewards"),
+    "frames": (*SHORT, "--preset", "atari", "--rollout-steps", "5", "--normalise-rewards"),
 }
 # What each must be told again, as it is code.
 CODE = {"choices": ROBOT, "switches": ROBOT, "own-network": VIEWING}

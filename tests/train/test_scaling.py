@@ -98,7 +98,10 @@ def test_a_budget_of_few_updates_gets_a_warning_with_the_remedy():
 
 @pytest.mark.parametrize(
     ("args", "ranks", "updates", "budget"),
-    [("--preset lunarlander", 512, "37", 3_276_800), ("--env ALE/Pong-v5", 1024, "977", 102_400_000)],
+    [
+        ("--preset lunarlander", 512, "37", 3_276_800),
+        ("--env ALE/Pong-v5 --rollout-steps 5", 1024, "1,954", 51_200_000),
+    ],
 )
 def test_a_batch_that_grows_with_the_ranks_gets_a_warning_that_its_remedies_end(args, ranks, updates, budget):
     warning = budget_warning(configured(args, ranks), ranks)
