@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,15 @@ from gala_mpi.settings.schema import STORED, as_text, flat_values
 from gala_mpi.settings.sections import MLP, NETWORKS
 from gala_mpi.train.auto import choose_again, find_unsuited, read_run
 from gala_mpi.train.configure import Resolution, ignored
-from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces, measure_own_network
+from gala_mpi.train.scaling import (
+    FEW_INPUTS,
+    LARGE_WIDTH,
+    budget_warning,
+    check_spaces,
+    describe,
+    for_spaces,
+    measure_own_network,
+)
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 
@@ -129,7 +137,12 @@ def _assume_spaces(resolution: Resolution) -> None:
     if config.policy.network in set(NETWORKS) - {"auto", MLP}:
         observed = Box(0, 255, (84, 84, 3), np.uint8)
         described = "images"
-    learner = for_spaces(config, Observations.of(observed), Actions.of(vector)).learner
+    assumed = Observations.of(observed), Actions.of(vector)
+    own_width = LARGE_WIDTH
+    # A user's network need not fit spaces that are only assumed.
+    with suppress(ConfigError):
+        own_width = measure_own_network(config, *assumed)
+    learner = for_spaces(config, *assumed, own_width).learner
     undecided = config.learner.from_spaces
     resolution.settings.assign_changes(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
     resolution.notes.append(

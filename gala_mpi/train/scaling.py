@@ -50,8 +50,12 @@ def measure_own_network(config: TrainConfig, observations: Observations, actions
     if ":" not in config.policy.network or "learning_rate" not in config.learner.from_spaces:
         return LARGE_WIDTH
     # A dry run of a built-in network need not import torch.
+    import torch
+
     from gala_mpi.learning.policies.networks import make_policy, parameter_generator
 
+    # An environment may have changed it.
+    torch.set_default_dtype(torch.float32)
     policy = make_policy(config.policy, observations, actions, parameter_generator(config.run.seed))
     weights = *policy.body.parameters(), *policy.heads.parameters()
     return max(side for weight in weights for side in weight.shape)

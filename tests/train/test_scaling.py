@@ -14,6 +14,7 @@ from scaled_runs import TRAIN, configured, table
 from several import train_all
 
 from gala_mpi import evaluate
+from gala_mpi.cli import train as dry_run
 from gala_mpi.envs.spaces import Actions, Observations
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.policies.networks import make_policy, parameter_generator
@@ -210,6 +211,26 @@ def test_the_rate_suits_the_width_of_a_users_network(network, inputs, expected):
     config = configured(f"--network {__name__}:{network}")
     task = Observations.of(spaces.Box(0, 1, (inputs,))), Actions.of(spaces.Discrete(2))
     assert for_spaces(config, *task, measure_own_network(config, *task)).learner.learning_rate == expected
+
+
+def test_a_users_network_is_measured_after_an_environment_has_changed_the_default_type():
+    box = spaces.Box(0, 1, (3,))
+    torch.set_default_dtype(torch.float64)
+    try:
+        width = measure_own_network(configured(f"--network {__name__}:narrow"), Observations.of(box), Actions.of(box))
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert width == 32
+
+
+def only_images(space):
+    return torch.nn.Conv2d(3, 4, 3)
+
+
+@pytest.mark.parametrize(("network", "expected"), [("narrow", RATE), ("only_images", RATE / 4)])
+def test_a_dry_run_without_a_simulator_measures_a_users_network_if_it_can(network, expected):
+    flags = ["--env-command", "true", "--algorithm", "ppo", "--network", f"{__name__}:{network}", "--dry-run"]
+    assert f"learning rate {expected:g}," in dry_run.report(flags)
 
 
 @pytest.mark.parametrize("args", ["", "--minibatches 4", "--no-interleave", "--core gru", "--preset lunarlander"])

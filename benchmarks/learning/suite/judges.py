@@ -95,7 +95,7 @@ class Curve(gala_mpi.Callback):
         if self._procedure.goal is None or not self._points:
             for steps, policy in self._policies.items():
                 self.add(steps, 0.0, greedy(policy))
-            own_code = {name: keywords.get(name) for name in ("base_controller", "network")}
+            own_code: dict[str, Any] = {name: keywords.get(name) for name in ("base_controller", "network")}
             last = greedy(gala_mpi.load_policy(folder, **own_code)) if folder else None
             self.add(run.steps, math.nan, last)
         return self.result(run)
