@@ -1,6 +1,6 @@
 """The result of a game, from its run's folder alone. A mean return is that of the last 100 episodes of all ranks.
 
-The curve has it after each twentieth of the budget. The measures are:
+The curve has it after each twentieth of the budget that the run has taken. The measures are:
 
 explained_variance   median over ranks and the last tenth of their updates, as are the next two
 entropy
@@ -71,6 +71,7 @@ def with_episodes(run: Run, episodes: pd.DataFrame, measures: dict[str, float]) 
     """Return a run's result, given time_s, agent_steps and episode_return of its episodes in their order."""
     returns = episodes["episode_return"].astype(float)
     marks = [run.budget * part // PARTS for part in range(1, PARTS + 1)]
+    marks = [steps for steps in marks if steps <= run.steps]
     curve = [(steps, _rounded(returns[episodes["agent_steps"] <= steps].tail(EPISODES).mean())) for steps in marks]
     if run.procedure.level is not None:
         above = episodes[returns.rolling(EPISODES).mean() >= run.procedure.level]

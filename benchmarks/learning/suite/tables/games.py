@@ -47,9 +47,12 @@ def time_to_level_table() -> str:
 
 
 def pong_table() -> str:
-    """Tabulate the steps in which each seed of the default job has reached its level on Pong."""
-    rows = [[str(run.seed), spread([run], "steps_to_level") or "not reached"] for run in published("pong-32")]
-    return markdown(["Seed", "Steps to a return of 15"], rows)
+    """Tabulate the steps in which each seed of the default job has reached its level on Pong, and how it ended."""
+    rows = []
+    for run in published("pong-32"):
+        ending = f"{_atari_return(run.mean_return)} after {run.steps:,} steps"
+        rows.append([str(run.seed), spread([run], "steps_to_level") or "not reached", ending])
+    return markdown(["Seed", "Steps to a return of 15", "Last return"], rows)
 
 
 def uneven_steps_table() -> str:
