@@ -35,7 +35,7 @@ from gala_mpi.control.arrays import cast
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.algorithm import Context, Saved
 from gala_mpi.learning.on_policy import Losses, OnPolicy, explained_variance, lambda_returns
-from gala_mpi.learning.rollout.devices import Column, as_column
+from gala_mpi.learning.rollout.devices import Column, as_column, select_rows
 from gala_mpi.learning.rollout.engines import Minibatch, Terms
 from gala_mpi.learning.rollout.steps import (
     Rollout,
@@ -241,7 +241,7 @@ class PPO(OnPolicy):
 
     def _loss(self, epoch: Epoch, rows: Column, weight: float) -> tuple[torch.Tensor, Terms]:
         window = epoch.window
-        chosen = [column.reshape(-1, *column.shape[2:])[rows] for column in epoch.columns[1:]]
+        chosen = [select_rows(column, rows) for column in epoch.columns[1:]]
         actions, log_probs, advantages, returns, valid = map(torch.as_tensor, chosen)
         seen = window.observations, window.states, window.begins
         outputs, values = self.collector.rereading.evaluate(*map(torch.as_tensor, (*seen, rows)))

@@ -24,6 +24,13 @@ def as_column(tensor: torch.Tensor) -> Column:
     return tensor.numpy() if tensor.is_cpu else tensor
 
 
+def select_rows(column: Column, rows: Column) -> Column:
+    """Copy some `rows` (...) among the S * N of a column (S, N, ...)."""
+    flat = column.reshape(-1, *column.shape[2:])
+    # NumPy's `take` is quicker than its indexing.
+    return flat[rows] if isinstance(flat, torch.Tensor) else flat.take(rows, 0)
+
+
 @functools.cache
 def _rehearsal_stream() -> torch.cuda.Stream:
     """One for all: libraries keep memory for each stream that they have worked on."""
