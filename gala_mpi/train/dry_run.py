@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,15 +30,7 @@ from gala_mpi.settings.schema import STORED, as_text, flat_values
 from gala_mpi.settings.sections import MLP, NETWORKS
 from gala_mpi.train.auto import choose_again, find_unsuited, read_run
 from gala_mpi.train.configure import Resolution, ignored
-from gala_mpi.train.scaling import (
-    FEW_INPUTS,
-    LARGE_WIDTH,
-    budget_warning,
-    check_spaces,
-    describe,
-    for_spaces,
-    measure_own_network,
-)
+from gala_mpi.train.scaling import FEW_INPUTS, budget_warning, check_spaces, describe, for_spaces
 from gala_mpi.units import steps_of_budget
 from gala_mpi.user_code import SimulatorError
 
@@ -109,8 +101,7 @@ def _read_spaces(resolution: Resolution, raw: Simulators, ranks: int, done: int)
     spec = spec_for(config.learner.algorithm)
     check_spaces(config, view.observations, view.actions)
     settings.sources |= dict.fromkeys(config.learner.from_spaces, "derived from the spaces")
-    own_width = measure_own_network(config, view.observations, view.actions)
-    settings.assign_changes(for_spaces(config, view.observations, view.actions, own_width), "derived from the spaces")
+    settings.assign_changes(for_spaces(config, view.observations, view.actions), "derived from the spaces")
     if config.environment.action_masks is None and not view.actions.choices:
         # For discrete actions only a reset tells.
         settings.assign({"action_masks": False}, "derived from the spaces")
@@ -137,12 +128,7 @@ def _assume_spaces(resolution: Resolution) -> None:
     if config.policy.network in set(NETWORKS) - {"auto", MLP}:
         observed = Box(0, 255, (84, 84, 3), np.uint8)
         described = "images"
-    assumed = Observations.of(observed), Actions.of(vector)
-    own_width = LARGE_WIDTH
-    # A user's network need not fit spaces that are only assumed.
-    with suppress(ConfigError):
-        own_width = measure_own_network(config, *assumed)
-    learner = for_spaces(config, *assumed, own_width).learner
+    learner = for_spaces(config, Observations.of(observed), Actions.of(vector), assumed=True).learner
     undecided = config.learner.from_spaces
     resolution.settings.assign_changes(replace(config, learner=replace(learner, from_spaces=undecided)), "assumed")
     resolution.notes.append(

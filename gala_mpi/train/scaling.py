@@ -10,6 +10,7 @@ from typing import Any
 from gymnasium import spaces
 
 from gala_mpi.envs.spaces import LEAST_SIDE, Actions, Observations, Part, Space
+from gala_mpi.errors import ConfigError
 from gala_mpi.learning.schedule import learning_rate
 from gala_mpi.settings import TrainConfig
 from gala_mpi.settings.algorithms import spec_for
@@ -42,13 +43,8 @@ def check_spaces(config: TrainConfig, observations: Observations, actions: Actio
         algorithm_class(config.learner.algorithm).check_spaces(config, observations, actions)
 
 
-def measure_own_network(config: TrainConfig, observations: Observations, actions: Actions) -> int:
-    """Make a user's network, and return the most inputs or outputs of its layers. Raises ConfigError.
-
-    The result is LARGE_WIDTH, and nothing is made, if there is no such network or the rate does not depend on it.
-    """
-    if ":" not in config.policy.network or "learning_rate" not in config.learner.from_spaces:
-        return LARGE_WIDTH
+def _measure_own_network(config: TrainConfig, observations: Observations, actions: Actions, *, assumed: bool) -> int:
+    """Make a user's network, and return the most inputs or outputs of its layers, up to LARGE_WIDTH."""
     # A dry run of a built-in network need not import torch.
     import torch
 
@@ -56,13 +52,18 @@ def measure_own_network(config: TrainConfig, observations: Observations, actions
 
     # An environment may have changed it.
     torch.set_default_dtype(torch.float32)
-    policy = make_policy(config.policy, observations, actions, parameter_generator(config.run.seed))
+    try:
+        policy = make_policy(config.policy, observations, actions, parameter_generator(config.run.seed))
+    except ConfigError:
+        if assumed:
+            return LARGE_WIDTH
+        raise
     weights = *policy.body.parameters(), *policy.heads.parameters()
-    return max(side for weight in weights for side in weight.shape)
+    return min(max(side for weight in weights for side in weight.shape), LARGE_WIDTH)
 
 
 def for_spaces(
-    config: TrainConfig, observations: Observations, actions: Actions, own_width: int = LARGE_WIDTH
+    config: TrainConfig, observations: Observations, actions: Actions, *, assumed: bool = False
 ) -> TrainConfig:
     """Choose the settings that `from_spaces` names, and empty that list.
 
@@ -70,7 +71,10 @@ def for_spaces(
         config: The run's settings.
         observations: What the policy observes.
         actions: What it chooses.
-        own_width: What `measure_own_network` gives.
+        assumed: Whether the spaces are a guess. A user's network that does not fit them then counts as a large one.
+
+    Raises:
+        ConfigError: If the learning rate depends on the width of a user's network, which cannot be made.
     """
     policy = config.policy
     learner = config.learner
@@ -83,8 +87,10 @@ def for_spaces(
     dense_planes = images and policy.network == MLP
     hidden = spec_for(learner.algorithm).hidden_widths(policy)
     width = max(*hidden, REFERENCE_WIDTH, 0 if policy.core == "none" else policy.core_size)
-    if custom or images:
-        width = max(width, LARGE_WIDTH if images else min(own_width, LARGE_WIDTH))
+    if images:
+        width = max(width, LARGE_WIDTH)
+    elif custom and "learning_rate" in learner.from_spaces:
+        width = max(width, _measure_own_network(config, observations, actions, assumed=assumed))
     # One-hot codes are well scaled as they are, and a custom network may read its inputs as indices.
     plain = custom or not len(observations.numbers) or (_is_discrete(observations.space) and not dense_planes)
     two_networks = policy.core == "none" and not (custom or images)

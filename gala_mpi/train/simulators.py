@@ -45,7 +45,7 @@ from gala_mpi.train.configure import evaluates_on_own
 from gala_mpi.train.episode_runners import evaluating_ranks
 from gala_mpi.train.own_simulator import OwnSimulator
 from gala_mpi.train.resume import adopt_layout
-from gala_mpi.train.scaling import for_spaces, measure_own_network
+from gala_mpi.train.scaling import for_spaces
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -119,8 +119,8 @@ def open_simulators(
     environment = config.for_real_episodes().environment
     view = on_all_ranks(comm, lambda: policy_view(environment, own or raw))
     if config.learner.from_spaces:
-        own_width = on_all_ranks(comm, lambda: measure_own_network(config, view.observations, view.actions))
-        config = _store(for_spaces(config, view.observations, view.actions, own_width), comm, info)
+        chosen = on_all_ranks(comm, lambda: for_spaces(config, view.observations, view.actions))
+        config = _store(chosen, comm, info)
     if raw.agents > 1:
         # This is not stored: the next start derives it again.
         config = for_ranks(config, comm.size, raw.agents)

@@ -243,8 +243,14 @@ def test_evaluation_on_own_simulators_takes_one_a_rank_unless_a_number_is_given(
         resolved(f"{job} --simulators 2", 1)
 
 
+def wide_network(space):
+    from torch import nn
+
+    return nn.LazyLinear(256)
+
+
 def test_hidden_layers_that_a_custom_network_lacks_leave_its_rate_alone():
-    job = "--env Pendulum-v1 --network n:Net"
+    job = f"--env Pendulum-v1 --network {__name__}:wide_network"
     rates = [for_spaces(resolved(job + more, 1), *SPACES).learner.learning_rate for more in ("", " --hidden 1024")]
     assert rates == [0.00025] * 2
 

@@ -25,7 +25,7 @@ from gala_mpi.settings.files import load_preset
 from gala_mpi.settings.resolve import for_ranks
 from gala_mpi.train.configure import read_settings
 from gala_mpi.train.mix_pacing import REMEMBERED, MixPacer
-from gala_mpi.train.scaling import budget_warning, for_spaces, measure_own_network
+from gala_mpi.train.scaling import budget_warning, for_spaces
 
 RATE = load_preset("ppo").learner.learning_rate
 
@@ -210,17 +210,28 @@ def test_the_rate_suits_the_width_of_a_users_network(network, inputs, expected):
     """With a quarter of the rate, two layers of 64 did not learn Pendulum in 60,000 steps."""
     config = configured(f"--network {__name__}:{network}")
     task = Observations.of(spaces.Box(0, 1, (inputs,))), Actions.of(spaces.Discrete(2))
-    assert for_spaces(config, *task, measure_own_network(config, *task)).learner.learning_rate == expected
+    assert for_spaces(config, *task).learner.learning_rate == expected
 
 
 def test_a_users_network_is_measured_after_an_environment_has_changed_the_default_type():
     box = spaces.Box(0, 1, (3,))
     torch.set_default_dtype(torch.float64)
     try:
-        width = measure_own_network(configured(f"--network {__name__}:narrow"), Observations.of(box), Actions.of(box))
+        config = for_spaces(configured(f"--network {__name__}:wider"), Observations.of(box), Actions.of(box))
     finally:
         torch.set_default_dtype(torch.float32)
-    assert width == 32
+    assert config.learner.learning_rate == RATE / 2
+
+
+def test_a_users_network_is_made_only_if_the_rate_depends_on_its_width():
+    job = "--network no_such_module:network"
+    vector = Observations.of(spaces.Box(0, 1, (3,)))
+    image = Observations.of(spaces.Box(0, 255, (40, 40, 3), np.uint8))
+    actions = Actions.of(spaces.Discrete(2))
+    assert for_spaces(configured(job), image, actions).learner.learning_rate == RATE / 4
+    assert for_spaces(configured(f"{job} --lr 1"), vector, actions).learner.learning_rate == 1
+    with pytest.raises(ConfigError, match="no_such_module"):
+        for_spaces(configured(job), vector, actions)
 
 
 def only_images(space):
