@@ -49,12 +49,16 @@ def scores(runs: Sequence[Given], x: str, window: int) -> pd.DataFrame:
     along = "agent_steps" if x == "steps" else "time_s"
     curves = [curve(given.run, window, given.name) for given in runs]
     tasks = name_tasks(runs)
-    ends = pd.Series([data[along].max() for data in curves], dtype=float).groupby(tasks).transform("min")
+    ends = pd.Series([data[along].max() for data in curves], dtype=float)
+    shortest_runs = ends.groupby(tasks).transform("idxmin")
     rows = []
-    for given, task, data, end in zip(runs, tasks, curves, ends, strict=True):
-        reached = data[data[along] <= end]
+    for given, task, data, shortest in zip(runs, tasks, curves, shortest_runs, strict=True):
+        reached = data[data[along] <= ends[shortest]]
         if reached.empty:
-            raise RunError(f"{given.run.folder}: no episode had ended when the shortest run did; omit short runs")
+            raise RunError(
+                f"{runs[shortest].run.folder}: is too short to compare, as its last episode ended before the first of "
+                f"{given.run.folder}; omit it, or train it for longer"
+            )
         rows.append((given.name, given.group, task, reached["mean_return"].iloc[-1]))
     return scored(pd.DataFrame(rows, columns=["run", "group", "task", "episode_return"]))
 

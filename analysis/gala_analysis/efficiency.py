@@ -7,7 +7,7 @@ Writes a figure and efficiency.csv to --out (default: the first run's folder). T
 ranks and nodes (since the last resume), seconds (training time of all segments whose files are present), frames (of all
 ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours (of training),
 node_hours (until the last rank's exit, so with the last evaluation), frames_per_node_hour, efficiency (frames per
-second per rank, relative to the mean of the group's smallest runs).
+second per rank, relative to the mean of the group's smallest runs; empty for a run that is alone in its group).
 
 These columns are empty unless devices were monitored: devices (GPUs) and ranks_per_device (both since the last resume),
 frames_per_s_per_device, utilisation (mean fraction of time that a GPU was busy), joules_per_million_frames (GPUs and
@@ -118,7 +118,8 @@ def costs(runs: Sequence[Given]) -> pd.DataFrame:
     each = table["frames"] / table["rank_hours"]
     smallest = table["ranks"] == table.groupby("group")["ranks"].transform("min")
     baseline = each.where(smallest).groupby(table["group"]).transform("mean")
-    table.insert(table.columns.get_loc("devices"), "efficiency", each / baseline)
+    has_others = each.groupby(table["group"]).transform("count") > 1
+    table.insert(table.columns.get_loc("devices"), "efficiency", (each / baseline).where(has_others))
     return table
 
 
@@ -174,8 +175,9 @@ def main(arguments: Sequence[str]) -> None:
         if not row.frames:
             say(f"{given}: no record of an update yet")
             continue
+        efficiency = "" if np.isnan(row.efficiency) else f", efficiency {row.efficiency:.0%}"
         say(
-            f"{given}: {legible(row.frames_per_s)} frames/s on {given.run.sizes}, efficiency {row.efficiency:.0%}; "
+            f"{given}: {legible(row.frames_per_s)} frames/s on {given.run.sizes}{efficiency}; "
             f"{rounded(row.node_hours)} node hours, {row.frames_per_node_hour:,.0f} frames in each"
         )
         if row.devices > 0:

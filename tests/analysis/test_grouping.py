@@ -1,14 +1,16 @@
 """Which runs form a group, and which share a task."""
 
+import pandas as pd
 import pytest
 from made_runs import CONFIG, episode, write_rank
 from metric_rows import steady
 from warm import analyse
 
+from gala_analysis import efficiency
 from gala_analysis.command_line import options, read_runs
 from gala_analysis.compare import measures, scores
 from gala_analysis.efficiency import costs
-from gala_analysis.runs import read_run
+from gala_analysis.runs import RunError, read_run
 from gala_mpi.runs.stored_settings import environment_key
 
 
@@ -91,6 +93,26 @@ def test_efficiency_is_relative_to_all_the_smallest_runs(tmp_path):
     runs = read_runs(options("efficiency", "").parse_args([str(tmp_path / "fast"), str(tmp_path / "slow")]))
     assert costs(runs)["efficiency"].tolist() == pytest.approx([1.6, 0.4])
     assert costs(runs[::-1])["efficiency"].tolist() == pytest.approx([0.4, 1.6])
+
+
+def test_a_lone_run_has_no_efficiency(tmp_path, capsys):
+    steady(tmp_path, 0, 1, 0.1, 0.05)
+    efficiency.main([str(tmp_path)])
+    printed = capsys.readouterr().out
+    assert "frames/s" in printed and "%" not in printed
+    assert pd.read_csv(tmp_path / "efficiency.csv")["efficiency"].isna().tolist() == [True]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_compare_names_the_run_that_is_too_short(order, tmp_path):
+    short = make(tmp_path, "ppo", 1)
+    config = CONFIG | {"learner": {"algorithm": "sac"}, "environment": {}}
+    recorder = write_rank(tmp_path / "long", 0, size=1, config=config, env_id="solver")
+    episode(recorder, 5.0, 500, 2)
+    recorder.close()
+    with pytest.raises(RunError, match="too short") as raised:
+        compared([short, str(tmp_path / "long")][::order])
+    assert str(raised.value).startswith(f"{short}:")
 
 
 def test_settings_that_the_first_release_lacks_make_no_other_task():
