@@ -32,10 +32,8 @@ nav:
   - Train:
       - Choosing algorithm, ranks and budget: choosing.md
       - Learning from hundreds of steps: model-based.md
-      - SAC for slow simulators: sac.md
-      - PPO and A2C: algorithms.md
+      - PPO, A2C and SAC: algorithms.md
       - The GALA paper's method: paper.md
-      - Networks: networks.md
       - Settings and presets: settings.md
       - Python API: python.md
   - Judge and deploy:
@@ -59,7 +57,6 @@ nav:
       - Public names: reference/library.md
       - File formats: reference/formats.md
       - Compatibility and limits: compatibility.md
-      - Developing: developing.md
 markdown_extensions:
   - admonition
   - tables

@@ -26,7 +26,9 @@ from gala_mpi.runs.schema import READING, TABLES
 from gala_mpi.settings.files import load_preset
 from gala_mpi.settings.spellings import ALIASES
 
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "benchmarks").rglob("*.md")])
+PAGES = sorted(
+    [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "benchmarks").rglob("*.md")]
+)
 # Options of others' programs.
 OTHERS = {
     *("array", "backend-store-uri", "bind-to", "cpu-bind", "cpus-per-task", "dependency", "enable-recovery"),
@@ -129,6 +131,18 @@ def test_every_file_and_test_exists(page: Path) -> None:
         assert f"def {name}" in tests or list((ROOT / "tests").rglob(f"{name}*")), f"{page}: no test {name}"
 
 
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"])
+def test_every_link_outside_the_site_leads_to_a_heading(name: str) -> None:
+    """The site's build checks only the links of its own pages."""
+    for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", (ROOT / name).read_text("utf-8")):
+        target = ROOT / (path or name)
+        assert target.is_file(), f"{name} links to {path}, which is not there"
+        if anchor:
+            headings = re.findall(r"(?m)^#+ (.*)", target.read_text("utf-8"))
+            anchors = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+            assert anchor in anchors, f"{name} links to {path}#{anchor}, which is no heading"
+
+
 def strings_of_the_package() -> Iterator[str]:
     """Every string of its code, with a blank for each value in it; no comments, and no docstrings."""
     for path in (ROOT / "gala_mpi").rglob("*.py"):
@@ -190,7 +204,7 @@ def test_every_variable_is_read() -> None:
     )
     of_tests = defined_under("tests/**/*.py", "benchmarks/harness/*.py", ".ci/run")
     for page, name in found:
-        known = product | of_tests if page.name == "developing.md" else product
+        known = product | of_tests if page.name == "CONTRIBUTING.md" else product
         assert name in known, f"{page} names {name}, which nothing reads"
 
 
@@ -271,11 +285,11 @@ def test_every_column_that_a_page_names_exists() -> None:
 
 # Besides columns and settings, a page may name what the code that it describes defines.
 DESCRIBES = {
+    "CONTRIBUTING.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "analysis.md": ("gala_mpi/train/resources.py", "gala_mpi/train/recording.py", "analysis/**/*.py"),
     "clusters.md": ("jobs/*.sh",),
     "cylinder.md": ("gala_mpi/plants/**/*.py",),
     "designing.md": ("gala_mpi/evaluation/api.py",),
-    "developing.md": ("gala_mpi/**/*.py", "tests/**/*.py"),
     "environments.md": ("gala_mpi/envs/*.py", "gala_mpi/runs/schema.py"),
     "export.md": (
         "gala_mpi/export/*.py",
@@ -296,7 +310,6 @@ DESCRIBES = {
     "openfoam.md": ("gala_mpi/plants/**/*.py",),
     "model-based.md": ("gala_mpi/learning/model_based/*.py",),
     "python.md": ("gala_mpi/train/**/*.py", "gala_mpi/evaluation/*.py"),
-    "sac.md": ("gala_mpi/learning/off_policy.py", "gala_mpi/learning/sac.py"),
     "solvers.md": ("gala_mpi/solver/*.h",),
     "task-files.md": ("gala_mpi/plants/**/*.py",),
     "water-heater.md": ("gala_mpi/plants/task_file.py",),

@@ -22,13 +22,31 @@ PAGE = (ROOT / "docs" / "environments.md").read_text("utf-8").partition("## Choo
 # In place of the page's: four updates, by which the policy does not yet play well, but does not stand still either.
 STEPS = "8192"
 GAME = 50
+# The program of docs/export.md, with the row of observations that the page's export asks for.
+PLAY = """
+import gymnasium
+import onnxruntime
+
+import reach  # registers the environment
+
+policy = onnxruntime.InferenceSession("reach.onnx")
+env = gymnasium.make("Reach-v0")
+observation, _ = env.reset(seed=1)
+total, over = 0.0, False
+while not over:
+    row = gymnasium.spaces.flatten(env.observation_space, observation).astype("float32")
+    (actions,) = policy.run(["actions"], {"observations": row[None]})
+    observation, reward, terminated, truncated, _ = env.step(actions[0])
+    total, over = total + reward, terminated or truncated
+print(f"return {total:g}")
+"""
 
 
 @pytest.mark.extended
 def test_the_page_leads_from_a_file_to_a_film_and_an_exported_policy(
     one_mpi: Mpi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task, play = re.findall(r"^```python\n(.*?)^```$", PAGE, flags=re.M | re.S)
+    (task,) = re.findall(r"^```python\n(.*?)^```$", PAGE, flags=re.M | re.S)
     assert len(task.splitlines()) <= 40
     (tmp_path / "reach.py").write_text(task)
     said = {}
@@ -46,7 +64,7 @@ def test_the_page_leads_from_a_file_to_a_film_and_an_exported_policy(
 
     without = "import sys; sys.modules['gala_mpi'] = None; sys.modules['torch'] = None\n"
     done = subprocess.run(
-        [sys.executable, "-c", without + play], cwd=tmp_path, capture_output=True, text=True, check=False
+        [sys.executable, "-c", without + PLAY], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0 and not done.stderr, done.stderr
     monkeypatch.setattr(registration, "registry", {})
