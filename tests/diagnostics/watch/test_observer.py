@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from simulated_run import ALONE, SimulatedRun
+from harness.simulated_run import ALONE, SimulatedRun
 
 from gala_mpi.cli.main import parse_options
 from gala_mpi.diagnostics.watch import command, observer

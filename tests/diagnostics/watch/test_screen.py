@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import Mpi, clean_environment, finish, kill
-from simulated_run import SimulatedRun
+from harness.simulated_run import SimulatedRun
 from textual.geometry import Size
 from textual.widgets import Static
 

@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from simulated_run import SimulatedRun
+from harness.simulated_run import SimulatedRun
 
 from gala_mpi.diagnostics.watch.observer import Observer
 from gala_mpi.diagnostics.watch.view import status_line

@@ -1,6 +1,6 @@
 """A run's folder as ranks would write it, without any: for what reads one.
 
-python tests/support/simulated_run.py runs/simulated 32     # goes on until it is ended by ctrl-C
+python benchmarks/harness/simulated_run.py runs/simulated 32     # goes on until it is ended by ctrl-C
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class SimulatedRun:
             attributes = {
                 "run_id": self.info.run_id,
                 "env_id": self.config.environment.env,
-                "config": {},
+                "config": self.config.as_dict(),
                 "rank": rank,
                 "size": self.size,
                 "node": f"node-{rank // 8 + 1:02d}",
