@@ -23,7 +23,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
 from suite.results import CONTROLLER
-from suite.tables import budgets, games, guides, plants, processes, scores, times
+from suite.tables import budgets, games, guides, plants, processes, scores, speed, times
 from suite.tables.common import markdown, published, raw_file
 from suite.tables.curves import draw_sweep
 from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
@@ -88,6 +88,9 @@ GENERATED: dict[str, Callable[[], str]] = {
     "each algorithm": budgets.algorithms_table,
     "four times": budgets.long_table,
     "imagined steps": guides.imagination_lead,
+    "memory": speed.memory_table,
+    "kill and resume": speed.resume_table,
+    "lost ranks": speed.lost_ranks_table,
     "history": guides.history_table,
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,

@@ -1,10 +1,11 @@
 """The default learners, other libraries and an earlier version take turns at the same training on one machine.
 
-    python benchmarks/speed/versions.py --peers sbx rltools --out versions.json
+    python benchmarks/speed/versions.py --peers sb3 sbx rltools --out versions.json
     python benchmarks/speed/versions.py --before BEFORE/.venv --workloads pong cartpole
 
 Each version needs MPICH. All train with the settings that the earlier version stores, or else this one.
-Steps per second leave out the first quarter of a run. Peers (peers/setup.sh) run the PPO workloads only.
+Steps per second leave out the first quarter of a run. stable-baselines3 runs Pong, with the A2C of the preset
+gala-atari, which it can match. SBX and RLtools (peers/setup.sh) run the other workloads, which have the default PPO.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +32,7 @@ WORKLOADS = {
     "pendulum": "Pendulum-v1",
     "halfcheetah": "HalfCheetah-v5",
 }
-PEERS = {"sbx": "SBX", "rltools": "RLtools"}
+PEERS = {"sb3": "stable-baselines3", "sbx": "SBX", "rltools": "RLtools"}
 START_WITHIN_S = 900
 Figures = dict[str, float]
 
@@ -80,37 +80,47 @@ def train(environment: Path, options: list[str], out: Path, args: argparse.Names
     return means | {"steps_per_s": round(means["steps_per_s"] * args.ranks)}
 
 
+def peer_python(peer: str) -> Path:
+    """Return the Python that has a peer. stable-baselines3 is in the extra `peers` of this one."""
+    return Path(sys.executable) if peer == "sb3" else HERE.parents[1] / f".venv-{peer}" / "bin" / "python"
+
+
 def take_turns(workload: str, args: argparse.Namespace) -> dict[str, Figures]:
     """One run of each program."""
     with tempfile.TemporaryDirectory() as scratch:
         folder, found = Path(scratch), {}
         # With long updates, a short run would have too few rows.
-        options = ["--env", WORKLOADS[workload], "--record-every", "5" if workload == "pong" else "1"]
+        options = ["--env", WORKLOADS[workload], "--record-every", "1"]
+        if workload == "pong":
+            options += ["--preset", "gala-atari"]
         for name, environment in (("before", args.before), ("ours", Path(sys.prefix))):
             if environment:
                 found[name] = train(environment, options, folder / name, args)
                 settings = folder / name / "config.toml"
                 options = ["--preset", str(settings)]
-        is_ppo = tomllib.loads(settings.read_text("utf-8"))["learner"]["algorithm"] == "ppo"
-        for peer in args.peers if is_ppo else ():
-            python = HERE.parents[1] / f".venv-{peer}" / "bin" / "python"
-            command = [python, HERE / "peers" / "dense_ppo.py", peer, settings, args.ranks, args.seconds]
+        for peer in args.peers:
+            if (peer == "sb3") != (workload == "pong"):
+                continue
+            command = [peer_python(peer), HERE / "peers" / "whole_job.py", peer, settings, args.ranks, args.seconds]
             if speed := json.loads(execute(command, args.seconds, folder).splitlines()[-1]):
                 found[peer] = {"steps_per_s": round(speed)}
     return found
 
 
 def table(results: dict[str, Any], others: dict[str, str] = PEERS) -> str:
-    """Markdown: our medians, and our speed over that of each of the `others` in every pair."""
-    lines = [["workload", "steps/s", *(f"over {name}" for name in others.values()), "outside simulators"]]
-    lines.append(["---"] * len(lines[0]))
+    """Tabulate our medians, and our speed in every pair over that of each of the `others` that has run."""
+    lines = [["Workload", "Steps/s", "Ratios", "Time outside simulators", "Memory of a rank"], ["---"] * 5]
     for workload in filter(results.__contains__, WORKLOADS):
         pairs = results[workload]["pairs"]
         speeds = [{name: run["steps_per_s"] for name, run in pair.items()} for pair in pairs]
-        ratios = [", ".join(f"{one['ours'] / one[other]:.2f}" for one in speeds if other in one) for other in others]
-        speed = statistics.median(one["ours"] for one in speeds)
-        outside = statistics.median(pair["ours"]["outside_simulators"] for pair in pairs)
-        lines.append([workload, f"{speed:,.0f}", *ratios, f"{outside:.0%}"])
+        ratios = [
+            f"{', '.join(format(one['ours'] / one[other], '.2f') for one in speeds)} over {name}"
+            for other, name in others.items()
+            if other in speeds[0]
+        ]
+        ours = {name: statistics.median(pair["ours"][name] for pair in pairs) for name in pairs[0]["ours"]}
+        costs = f"{ours['outside_simulators']:.0%}", f"{ours['memory_mib']:.0f} MiB"
+        lines.append([workload, f"{ours['steps_per_s']:,.0f}", "; ".join(ratios), *costs])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -126,7 +136,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file; results of other workloads in it are kept")
     args = parser.parse_args()
     for peer in args.peers:
-        if not (HERE.parents[1] / f".venv-{peer}").exists():
+        if not peer_python(peer).exists():
             parser.error(f"{peer} is not installed; bash benchmarks/speed/peers/setup.sh {peer} .venv installs it")
     results = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
     for workload in args.workloads:

@@ -10,6 +10,7 @@ from conftest import ROOT
 
 sys.path.insert(0, str(ROOT / "benchmarks" / "speed"))
 import throughput
+import throughput_pairs
 from peers.protocol import Meter
 
 from gala_mpi.settings import EnvironmentConfig, LearnerConfig, TrainConfig
@@ -22,6 +23,22 @@ def test_the_warm_up_and_what_follows_the_measurement_do_not_count():
         _ = meter.rate
     assert not meter.note(210) and not meter.note(211)
     assert meter.rate == 100
+
+
+def test_a_command_is_timed_once_with_the_cpu_time_of_its_process():
+    meter = Meter(100)
+    throughput_pairs.python("-c", "import time\nwhile time.process_time() < 0.2: pass")(meter)
+    assert 0 < meter.rate <= 1 / 0.19
+
+
+def test_a_command_that_fails_gives_no_figure():
+    with pytest.raises(RuntimeError, match="exit code 3"):
+        throughput_pairs.python("-c", "raise SystemExit(3)")(Meter(1))
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(4.5e-5, "45 µs"), (0.00137, "1.4 ms"), (0.25, "250 ms"), (2, "2.0 s")])
+def test_a_time_is_written_in_its_own_unit(seconds, text):
+    assert throughput.format_time(seconds) == text
 
 
 @pytest.mark.extended

@@ -1,14 +1,15 @@
-"""The page on speed shows the runs of its raw file."""
-
-import json
+"""The table of the benchmark on two cores gives each pair's ratio, for the peers that have run."""
 
 from conftest import ROOT
 
 
-def test_the_table_is_that_of_the_raw_file(monkeypatch):
+def test_the_table_has_medians_and_each_pairs_ratio(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "benchmarks" / "speed")
-    from versions import WORKLOADS, table
+    from versions import table
 
-    results = json.loads((ROOT / "benchmarks" / "results" / "versions.json").read_text())
-    assert results.keys() == WORKLOADS.keys()
-    assert table(results) in (ROOT / "docs" / "results" / "speed.md").read_text("utf-8")
+    pairs = [
+        {"ours": {"steps_per_s": speed, "outside_simulators": 0.4, "memory_mib": 450}, "sb3": {"steps_per_s": 500}}
+        for speed in (2000, 3000)
+    ]
+    row = table({"pong": {"pairs": pairs}}).splitlines()[-1]
+    assert row == "| pong | 2,500 | 4.00, 6.00 over stable-baselines3 | 40% | 450 MiB |"

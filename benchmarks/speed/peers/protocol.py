@@ -1,7 +1,8 @@
-"""What ../throughput.py asks of the learners that it times."""
+"""The meter with which the benchmarks time gala-mpi and its peers."""
 
 from __future__ import annotations
 
+import resource
 import time
 from collections.abc import Callable
 
@@ -9,10 +10,16 @@ from collections.abc import Callable
 WARM_UP_S = 0.3
 
 
+def cpu_time_s() -> float:
+    """Return the CPU time of this process, and of the children that it has waited for."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
+
+
 class Meter:
     """Measures steps per CPU second over at least `seconds`, after a warm-up, by the `clock`."""
 
-    def __init__(self, seconds: float, clock: Callable[[], float] = time.process_time) -> None:
+    def __init__(self, seconds: float, clock: Callable[[], float] = cpu_time_s) -> None:
         self._seconds = seconds
         self._clock = clock
         self._began_s: float | None = None
@@ -41,6 +48,13 @@ class Meter:
             raise RuntimeError("the work has ended before it was measured")
         (first_s, first), (last_s, last) = self._marks[0], self._marks[-1]
         return (last - first) / (last_s - first_s)
+
+    def time_once(self, work: Callable[[], object]) -> None:
+        """Measure one call of a function without a warm-up, however short it is. That suits a new process."""
+        self._seconds = 0
+        self._marks = [(self._clock(), 0)]
+        work()
+        self._marks.append((self._clock(), 1))
 
     def repeat(self, work: Callable[[], object], steps: int = 1) -> None:
         """Measure a function, of which each call takes `steps`."""

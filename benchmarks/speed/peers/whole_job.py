@@ -1,18 +1,20 @@
-"""PPO of SBX or RLtools with the network and batch of a gala-mpi job, in one process, for versions.py.
+"""Another library trains with the network and batch of a whole gala-mpi job, in one process, for versions.py.
 
-    python dense_ppo.py sbx|rltools CONFIG.toml RANKS SECONDS
+    python whole_job.py sb3|sbx|rltools CONFIG.toml RANKS SECONDS
 
-Prints steps per second after compilation, or null if the library cannot train the task. Neither normalises anything.
+Prints steps per second after a warm-up, or null if the library cannot train the task. None normalises anything.
 """
 
 from __future__ import annotations
 
 import importlib
 import json
+import os
 import sys
 import time
 import tomllib
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -64,8 +66,28 @@ def rltools(given: dict[str, Any], simulators: int) -> Update | None:
     return update
 
 
+def stable_baselines_speed(settings: str, ranks: int, seconds: float) -> float:
+    """Return the steps per second of stable-baselines3, with a thread of torch for each core."""
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+    import torch
+    from peers import stable_baselines
+    from peers.protocol import Meter
+
+    from gala_mpi import load_preset
+
+    config = load_preset(settings)
+    environment = replace(config.environment, simulators=ranks * config.environment.simulators)
+    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    meter = Meter(seconds, time.monotonic)
+    stable_baselines.train(replace(config, environment=environment), meter)
+    rate: float = meter.rate
+    return rate
+
+
 def speed(peer: str, settings: str, ranks: str, seconds: str) -> float | None:
-    """Steps per second."""
+    """Return the steps per second."""
+    if peer == "sb3":
+        return stable_baselines_speed(settings, int(ranks), float(seconds))
     config = tomllib.loads(Path(settings).read_text("utf-8"))
     given = config["environment"] | config["policy"] | config["learner"]
     simulators = int(ranks) * int(given["simulators"])
