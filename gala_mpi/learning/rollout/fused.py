@@ -16,7 +16,7 @@ from gala_mpi import _learning
 from gala_mpi.envs.spaces import Array
 from gala_mpi.gossip.parameters import FlatParameters
 from gala_mpi.learning.policies.networks import Policy
-from gala_mpi.learning.rollout.devices import Column
+from gala_mpi.learning.rollout.devices import Column, select_rows
 from gala_mpi.learning.rollout.engines import Choices, Minibatch, Recomputation, Terms
 
 TERMS = ("policy_loss", "value_loss", "entropy", "policy_divergence", "clip_fraction")
@@ -143,7 +143,7 @@ class FusedHeads(Recomputation):
         with torch.enable_grad():
             features = self._inputs_of_heads(*map(torch.as_tensor, (observations, *memory, rows)))
         inputs = features.detach().contiguous().numpy()
-        chosen = [column.reshape(-1, *column.shape[2:]).take(rows.ravel(), 0) for column in columns]
+        chosen = [select_rows(column, rows.ravel()) for column in columns]
         by_inputs = np.empty_like(inputs)
         terms = self._kernels.gradient(Minibatch([inputs, *chosen], np.arange(rows.size), weights), by_inputs)
         # A user's body may have no parameters.
