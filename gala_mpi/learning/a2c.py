@@ -27,6 +27,9 @@ from gala_mpi.learning.schedule import scheduled
 from gala_mpi.settings import LearnerConfig, TrainConfig
 
 TERMS = ("policy_loss", "value_loss", "entropy")
+# A healthy unit of an Atari network is at 0 on five frames of six, and successive frames are alike. So one rollout
+# says little, and a unit counts as dead only after this many measured steps at 0.
+DEAD_AFTER_STEPS = 1000
 
 
 class A2C(OnPolicy):
@@ -50,6 +53,7 @@ class A2C(OnPolicy):
         # It is a tensor, so that a CUDA graph sees it change.
         self._entropy_weight = torch.zeros((), device=self.flat.data.device)
         self._graph: CudaGraph[Terms] | None = None
+        self._idle_steps: torch.Tensor | int = 0
 
     def learn(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
         settings = self.settings
@@ -62,7 +66,15 @@ class A2C(OnPolicy):
         self.context.peers.average_gradient()
         step_norms = self._descend(learning_rate, measure)
         self._lap("optimiser")
-        return Losses(**terms, **step_norms)
+        metrics = dict(terms)
+        if "active_units" in metrics:
+            metrics["dead_units"] = self._count_dead(metrics.pop("active_units"), rollout.valid.numel())
+        return Losses(**metrics, **step_norms)
+
+    def _count_dead(self, is_active: torch.Tensor, steps: int) -> torch.Tensor:
+        """Note which units (U,) were active in some more steps. Return the share of dead ones, or NaN if U is 0."""
+        self._idle_steps = ~is_active * (self._idle_steps + steps)
+        return (self._idle_steps >= DEAD_AFTER_STEPS).float().mean()
 
     def _gradient(self, rollout: Rollout, measure: bool, lap: Callable[[str], None]) -> Terms:
         """Write the flat gradient, and return the metrics that are known with it."""
@@ -72,7 +84,7 @@ class A2C(OnPolicy):
         def note(values: torch.Tensor, returns: torch.Tensor) -> None:
             if measure:
                 measured["explained_variance"] = explained_variance(values.detach(), returns, rollout.valid)
-                measured["dead_units"] = rollout.engine.dead_units()
+                measured["active_units"] = rollout.engine.active_units()
             lap("loss")
 
         def loss() -> tuple[torch.Tensor, Terms]:

@@ -116,8 +116,8 @@ class Fused(Recomputation):
         return torch.from_numpy(self.kernels.values(self._policy.inputs.of(observations).numpy()))
 
     @torch.no_grad()
-    def dead_units(self) -> torch.Tensor:
-        """Return the share of hidden units that ReLU keeps at 0 on the whole rollout, or NaN without ReLU."""
+    def active_units(self) -> torch.Tensor:
+        """Return whether each hidden unit with ReLU is above 0 in some step of the rollout."""
         highest = []
         for layers in self._policy.chains:
             rows = self._observations.flatten(0, 1)
@@ -125,7 +125,7 @@ class Fused(Recomputation):
                 if isinstance(activation, nn.ReLU):
                     rows = activation(linear(rows))
                     highest.append(rows.amax(0))
-        return (torch.cat(highest) == 0).float().mean() if highest else torch.tensor(torch.nan)
+        return torch.cat(highest) != 0 if highest else super().active_units()
 
 
 class FusedHeads(Recomputation):

@@ -20,7 +20,7 @@ from rollouts import rollout_of
 from gala_mpi import _learning
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.simulators import RankSimulators, Simulators
-from gala_mpi.learning.a2c import actor_critic_loss
+from gala_mpi.learning.a2c import DEAD_AFTER_STEPS, actor_critic_loss
 from gala_mpi.learning.optimisers import OPTIMISERS
 from gala_mpi.learning.policies.networks import Policy
 from gala_mpi.learning.rollout.steps import Rollout
@@ -216,6 +216,17 @@ def test_what_is_not_measured_is_not_a_number() -> None:
     losses = update(learner)
     unknown = {"update_norm", "explained_variance", "policy_divergence", "clip_fraction", "dead_units"}
     assert {name for name, value in vars(losses).items() if math.isnan(value)} == unknown
+
+
+def test_a_unit_is_dead_only_if_it_stays_inactive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of four units, one is always active, two take turns, and the last never is. Half are idle in each rollout."""
+    learner = small_learner(LearnerConfig())
+    rollout = learner.collect(0.0, measure=True)
+    updates = math.ceil(DEAD_AFTER_STEPS / rollout.valid.numel())
+    turns = (torch.tensor([True, turn % 2 == 0, turn % 2 == 1, False]) for turn in range(updates))
+    monkeypatch.setattr(type(rollout.engine), "active_units", lambda _: next(turns))
+    shares = [float(update(learner, measure=True).dead_units) for _ in range(updates)]
+    assert shares == [0] * (updates - 1) + [0.25]
 
 
 @pytest.mark.parametrize(("decay", "left"), [("linear", {0.75: 0.25}), ("cooldown", {0.5: 1, 0.8: 1, 0.95: 0.25})])

@@ -95,7 +95,7 @@ def assert_is_autograd(tape, policy, flat, shown, groups=1):
         if isinstance(layer, nn.ReLU):
             highest.append(x.transpose(0, 1).flatten(1).amax(1))
     assert_close(outputs, x)
-    assert tape.dead_units() == (torch.cat(highest) == 0).float().mean()
+    assert torch.equal(tape.active_units(), torch.cat(highest) != 0)
     loss(x[:-count, :-1], x[:-count, -1]).backward()
     for own, parameter in zip(policy.parameters(), exact.parameters(), strict=True):
         assert_close(own.grad, parameter.grad)

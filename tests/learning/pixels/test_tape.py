@@ -98,7 +98,7 @@ def test_gradients_are_added_to_what_is_there() -> None:
     torch.testing.assert_close(flat.grad, 2 * once)
 
 
-def test_units_are_dead_that_were_zero_in_all_passes() -> None:
+def test_units_are_inactive_that_were_zero_in_all_passes() -> None:
     """Of filters, every place counts; layers with tanh have no such units."""
     policy, observations = policies()[0]
     FlatParameters(policy)
@@ -114,10 +114,10 @@ def test_units_are_dead_that_were_zero_in_all_passes() -> None:
     for t in range(STEPS + 1):
         tape.forward(t, observations[t])
     dead = torch.cat(highest) == 0
-    assert 15 <= int(dead.sum()) < len(dead) and tape.dead_units().item() == pytest.approx(dead.float().mean().item())
+    assert 15 <= int(dead.sum()) < len(dead) and torch.equal(tape.active_units(), ~dead)
     smooth, observations = policies()[1]
     FlatParameters(smooth)
-    assert Tape(smooth, STEPS, COUNT).dead_units().isnan()
+    assert not len(Tape(smooth, STEPS, COUNT).active_units())
 
 
 def test_what_was_replayed_stays_when_the_tape_goes_on() -> None:
