@@ -256,9 +256,10 @@ class ModelBasedSettings(ReplaySettings):
     """The settings of the model-based learner."""
 
     margins: float = 0.0
-    """Model-based: if the model has a dead time, the policy learns to control plants near it too. At 1 their dead time
-    is up to a half shorter or longer, their gain is 80 to 125 %, and their sensors have noise of up to 10 %. 2 doubles
-    all that. 0: the policy seeks the model's nominal optimum, which a small change of the plant may make unstable."""
+    """Model-based: if the model has a dead time or the task has [track], the policy learns to control plants near the
+    model too. At 1 their dead time is up to 60 % shorter or longer, their gain is 67 to 150 %, and their sensors have
+    noise of up to 10 %. 2 doubles all that. 0: the policy seeks the model's nominal optimum, which a small change of
+    the plant may make unstable."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

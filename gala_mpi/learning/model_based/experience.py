@@ -33,6 +33,9 @@ class ModelHeuristics:
     """Least squares are repeated so often with clipped residuals, so that jumps of a set point bend no fit. Off: 0."""
     relative_errors: float = 1.0
     """The reward's errors count in this power of a step's cost, so that a wild start hides no fine control. Off: 0."""
+    whole_state_error: float = 0.6
+    """The linear fit drops past changes if a smooth function of the sensors has under this share of its error, since
+    it would only extrapolate a nonlinear plant's last motion. Off: 0."""
     fitted_steps: int = 6
     """The plant's network learns from this many steps of its own predictions, as rollouts will use it. Off: 1."""
     fits_per_step: int = 4
@@ -56,6 +59,12 @@ class ModelHeuristics:
     """The squared action costs this many times the error of imagined rewards on unseen steps. Off: 0."""
     roughness: float = 1.0
     """The same for the action's squared move. Off: 0."""
+    distrust: float = 4.0
+    """The squared action also costs this many times that error's fourth power. So a model that is little better than
+    a guess keeps the policy near no control, and a good one does not hold it back. Off: 0."""
+    patience: float = 0.25
+    """With margins, the squared move also costs this for each period of dead time. Such a plant cannot follow quick
+    moves, which only pass noise on to the actuator. Off: 0."""
     straying: float = 1.0
     """The cost of each deviation by which sensors leave the data's range, where the model only guesses. Off: 0."""
     doomed_steps: int = 20

@@ -18,7 +18,13 @@ from gala_mpi.envs.spaces import Actions, Array
 from gala_mpi.learning.model_based.experience import HEURISTICS, Experience, Units, tensor
 from gala_mpi.learning.model_based.losses import ROWS, ModelAutograd, Outcomes, Stretches
 from gala_mpi.learning.model_based.program import RewardProgram, compile_term
-from gala_mpi.learning.model_based.regression import best_and_shortfall, choose_terms, fit_costs, fit_hazard, ridge
+from gala_mpi.learning.model_based.regression import (
+    best_and_shortfall,
+    choose_terms,
+    fit_changes,
+    fit_costs,
+    fit_hazard,
+)
 from gala_mpi.learning.model_based.world import Dynamics, Network, RewardModel, step_features
 from gala_mpi.learning.optimisers import Adam, Descent
 from gala_mpi.settings import LearnerConfig
@@ -101,7 +107,7 @@ def _fit_plant(experience: Experience, networks: Networks) -> Dynamics:
     ordinary = ~experience.terminated
     inputs = torch.cat([experience.windows, experience.actions], 1)[ordinary]
     changes = experience.changes[ordinary]
-    weight, bias = ridge(inputs, changes)
+    weight, bias = fit_changes(inputs, changes, networks.layout)
     # The network must not let a sensor drift that has never moved, such as a set point.
     gains = _gains(changes - inputs @ weight.T - bias) * changes.any(0)
     units = experience.units

@@ -194,6 +194,7 @@ class ModelBased(OffPolicy):
             self.settings.gamma,
             margins=self.settings.margins,
             disturbs=self.context.config.imagines_disturbances,
+            tracks=bool(self.simulators.chain.signals.goals.tracked),
         )
         self.metrics |= self._evidence.metrics()
         return self._fit
@@ -234,12 +235,19 @@ class Imagination:
     """Runs a policy in as much of a fit as the evidence supports, with the caution that it asks for.
 
     Rollouts begin at real windows, and have the model's real errors as disturbances. `margins` and `disturbs` are
-    as `Margins` takes them.
+    as `Margins` takes them. There are margins if the model has a dead time, or if the task `tracks` a set point.
     """
 
     @torch.no_grad()
     def __init__(
-        self, fit: Fit, evidence: Evidence, gamma: float, *, margins: float = 0.0, disturbs: bool = False
+        self,
+        fit: Fit,
+        evidence: Evidence,
+        gamma: float,
+        *,
+        margins: float = 0.0,
+        disturbs: bool = False,
+        tracks: bool = False,
     ) -> None:
         experience = fit.experience
         self._experience = experience
@@ -248,8 +256,9 @@ class Imagination:
         self._steps = min(evidence.horizon, HEURISTICS.extrapolation * len(self._paths))
         self._plant = fit.plant.with_flexibility(evidence.plant_flexibility)
         self._reward = fit.reward.with_flexibility(evidence.reward_flexibility)
-        # Without dead time, gains and noise alone mostly kept the pendulum from learning to swing up.
-        has_margins = disturbs or (margins > 0 and dead_times(self._plant).any())
+        dead_time = float(dead_times(self._plant)[0].mean())
+        # Without dead time, noise can drown a plant's quick signals, such as a motor's currents.
+        has_margins = disturbs or (margins > 0 and (dead_time > 0 or tracks))
         self._margins = Margins(self._plant, experience, margins, disturbs=disturbs) if has_margins else None
         predicted = self._plant.change(experience.windows, experience.actions)
         self._errors = HEURISTICS.disturbance * _noise_in(known_changes(experience, self._plant) - predicted)
@@ -260,8 +269,8 @@ class Imagination:
             lowest=lowest,
             highest=highest,
             gamma=gamma,
-            effort=HEURISTICS.effort * evidence.doubt,
-            roughness=HEURISTICS.roughness * evidence.doubt,
+            effort=HEURISTICS.effort * evidence.doubt + HEURISTICS.distrust * evidence.doubt**4,
+            roughness=HEURISTICS.roughness * evidence.doubt + HEURISTICS.patience * margins * dead_time,
             straying=HEURISTICS.straying,
             peril=HEURISTICS.peril * _peril(experience, sensors, self._reward, gamma),
             saturation=HEURISTICS.saturation,

@@ -1,8 +1,8 @@
 """Margins: each gradient step of the policy sees another plant near the model, through noisy sensors.
 
 That plant's actions act earlier or later, and more or less strongly. The model reads the present action and the last M,
-its *lags*, so another timing and another gain only mix those inputs. Gains and noise reach the milder
-strengths of the stress test. All values are in the model's units.
+its *lags*, so another timing and another gain only mix those inputs. Noise reaches the milder strength of the stress
+test. All values are in the model's units.
 
 A batch has N rows and T steps. There are D sensors and A actuators, and a window has the sensors' last C changes.
 """
@@ -16,14 +16,17 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from gala_mpi.control.disturbances import LATE, NOISY, STRONGER
+from gala_mpi.control.disturbances import LATE, NOISY
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.model_based.experience import Experience, tensor
 from gala_mpi.learning.model_based.losses import ROWS
 from gala_mpi.learning.model_based.world import Dynamics
 
-# Actions act earlier or later by up to this share of their dead time.
-DEAD_TIME_SHARE = 0.5
+# Actions act earlier or later by up to this share of their dead time. A policy is weakest at the ends of its range,
+# so it takes more than a half to hold from half the dead time to one and a half times.
+DEAD_TIME_SHARE = 0.6
+# Actuators are stronger or weaker by up to this factor.
+LARGEST_GAIN = 1.5
 # A sensor's noise is at most this many times its median change, which more would drown. So a set point has none.
 NOISE_IN_CHANGES = 4.0
 # A dead time ends with the lag at which this share of the squared coefficients of all lags is reached.
@@ -31,10 +34,13 @@ ONSET = 0.1
 
 
 def dead_times(plant: Dynamics) -> Array:
-    """Return the whole periods (A,) for which the model's linear part shows each actuator on no sensor."""
-    effects = plant.weight.numpy()[:, _lag_columns(plant)]
-    reached = np.square(effects).sum(0).cumsum(0)
-    periods: Array = (reached < ONSET * reached[-1]).sum(0)
+    """Return the whole periods (1 + D, A) before the model's linear part shows each actuator.
+
+    The first row is for all sensors together, and the others are for each one.
+    """
+    squares = np.square(plant.weight.numpy()[:, _lag_columns(plant)])
+    reached = np.concatenate([squares.sum(0, keepdims=True), squares]).cumsum(1)
+    periods: Array = (reached < ONSET * reached[:, -1:]).sum(1)
     return periods
 
 
@@ -55,7 +61,7 @@ class Margins:
         disturbs: Whether --disturb asks for its delay, and for gains and noise of at least their usual size.
 
     Attributes:
-        leads: The most periods (A,) by which an action acts earlier.
+        leads: The most periods (1 + D, A) by which an action acts earlier, in the rows of `dead_times`.
         delays: The same for later. Nothing acts later than the oldest lag.
         log_gain: The logarithm of the largest gain.
         noise: The largest deviation (D,) of each sensor's noise.
@@ -65,11 +71,13 @@ class Margins:
         self._plant = plant
         self._columns = _lag_columns(plant)
         self._usual_actions = experience.actions.mean(0).numpy()
-        self.leads = self.delays = size * DEAD_TIME_SHARE * dead_times(plant)
+        periods = dead_times(plant)
+        self.delays = size * DEAD_TIME_SHARE * periods
+        self.leads = np.minimum(self.delays, periods)
         if disturbs:
             self.delays = np.maximum(self.delays, LATE.delay)
             size = max(size, 1)
-        self.log_gain = size * math.log(STRONGER.gain)
+        self.log_gain = size * math.log(LARGEST_GAIN)
         median_changes = (plant.ratios * experience.changes.abs().median(0).values).numpy()
         self.noise = size * np.minimum(NOISY.noise, NOISE_IN_CHANGES * median_changes)
 
@@ -80,33 +88,37 @@ class Margins:
         return torch.from_numpy(deviations * generator.standard_normal(shape, np.float32))
 
     def draw_actuators(self, generator: np.random.Generator) -> tuple[Array, float]:
-        """Draw the actuators' shifts (A,) in periods, and their gain. All vary together, as a whole loop would."""
-        shifts = generator.random() * (self.leads + self.delays) - self.leads
+        """Draw the actuators' shifts (1 + D, A) in periods, and their gain. All vary together, as a whole loop would.
+
+        The ends of the range are drawn more often than its middle, since a loop becomes unstable there.
+        """
+        shifts = math.sin(generator.random() * math.pi / 2) ** 2 * (self.leads + self.delays) - self.leads
         return shifts, math.exp(generator.uniform(-self.log_gain, self.log_gain))
 
     @contextmanager
     def perturbed(self, shifts: Array, gain: float) -> Iterator[Dynamics]:
-        """Give the plant whose actuators have these shifts (A,) and this gain, which spares the usual action.
+        """Give the plant whose actuators have these shifts (1 + D, A) and this gain, which spares the usual action.
 
-        The first layer of the model's network is changed in place until the context ends.
+        The first row shifts the model's network, whose first layer is changed in place until the context ends. The
+        others shift the linear part of each sensor.
         """
         lags = np.arange(len(self._columns))
-        shifted = (lags[:, None] + shifts).clip(0, lags[-1])
-        # By lag, actuator and the lag that takes its place. A shift between two lags takes a share of each.
-        mixing = gain * (1 - np.abs(shifted[..., None] - lags)).clip(min=0)
+        shifted = (lags[:, None] + shifts[:, None]).clip(0, lags[-1])
+        # By row, lag, actuator and the lag that takes its place. A shift between two lags takes a share of each.
+        mixings = gain * (1 - np.abs(shifted[..., None] - lags)).clip(min=0)
         offsets = (1 - gain) * self._usual_actions
 
-        def mixed(weight: torch.Tensor, bias: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        def mixed(weight: torch.Tensor, bias: torch.Tensor, mixing: Array) -> tuple[torch.Tensor, torch.Tensor]:
             new_weight = weight.numpy().copy()
             effects = new_weight[:, self._columns]
-            new_weight[:, self._columns] = np.einsum("ola,lam->oma", effects, mixing)
+            new_weight[:, self._columns] = np.einsum("...la,...lam->...ma", effects, mixing)
             return tensor(new_weight), tensor(bias.numpy() + effects.sum(1) @ offsets)
 
         plant = self._plant
         network = plant.network
         fitted = network.data.clone()
-        first_weights, first_biases = mixed(network.first_weights, network.first_biases)
-        weight, bias = mixed(plant.weight, plant.bias)
+        first_weights, first_biases = mixed(network.first_weights, network.first_biases, mixings[0])
+        weight, bias = mixed(plant.weight, plant.bias, mixings[1:])
         try:
             network.first_weights.copy_(first_weights)
             network.first_biases.copy_(first_biases)

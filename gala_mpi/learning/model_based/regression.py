@@ -12,6 +12,7 @@ from functools import partial
 
 import torch
 
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.learning.model_based.experience import HEURISTICS, Experience, tensor
 from gala_mpi.learning.model_based.world import CostCurves, Dynamics
 
@@ -23,7 +24,9 @@ FREEDOM_COST = 1.4
 HUBER_CORNER = 3.0
 # A normal prior on a logit's coefficients keeps its rise gentle where the data separate, so that it has a gradient.
 LOGIT_PENALTY = 1.0
-NEWTON_STEPS = 12
+# The bias is nearly free. Else rare failures seem possible in every state, and their price outweighs the reward.
+BIAS_PENALTY = 1e-3
+NEWTON_STEPS = 24
 LEAST_DEVIATION = 1e-5
 TINY = 1e-9
 
@@ -75,6 +78,7 @@ def logistic(inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor,
     standard, centres, factors = _standardised(inputs, torch.ones(len(inputs)).double())
     standard = torch.cat([standard, torch.ones(len(standard), 1)], 1)
     prior = LOGIT_PENALTY * torch.eye(standard.shape[1], dtype=torch.float64)
+    prior[-1, -1] = BIAS_PENALTY
     coefficients = torch.zeros(standard.shape[1], 1, dtype=torch.float64)
     for _ in range(NEWTON_STEPS):
         chances = (standard @ coefficients).sigmoid()
@@ -93,6 +97,49 @@ def _standardised(inputs: torch.Tensor, weights: torch.Tensor) -> tuple[torch.Te
     deviations = inputs.std(0, correction=0)
     factors = torch.where(deviations > LEAST_DEVIATION, 1 / deviations, 0)
     return (inputs - centres) * factors, centres, factors
+
+
+# A comparison of two fits tests them on one row in this many.
+HELD_OUT_EVERY = 4
+# Cosines of random directions stand for any smooth function (Rahimi and Recht 2007). Their frequency is in radians for
+# each deviation of the sensors.
+WAVES = 64
+WAVE_FREQUENCY = 0.5
+
+
+def fit_changes(
+    inputs: torch.Tensor, changes: torch.Tensor, layout: HistoryLayout
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Fit the sensors' changes (n, D) to windows and actions (n, W + A). Returns what `ridge` does.
+
+    Past changes reveal what the sensors miss. But where those show the whole state of a nonlinear plant, a linear fit
+    uses past changes only to extrapolate the last motion, which misleads a policy that moves otherwise. So they are
+    left out if a smooth function of the present sensors predicts clearly better.
+    """
+    if layout.changes and len(inputs) > 2 * HELD_OUT_EVERY:
+        present = inputs.clone()
+        present[:, layout.change_columns] = 0
+        smooth = torch.cat([present, _waves(inputs[:, layout.observation_columns])], 1)
+        ratios = _held_out_errors(smooth, changes) / _held_out_errors(inputs, changes)
+        is_moving = changes.abs().median(0).values > 0
+        if ratios[is_moving].nanmedian() < HEURISTICS.whole_state_error:
+            return ridge(present, changes)
+    return ridge(inputs, changes)
+
+
+def _waves(sensors: torch.Tensor) -> torch.Tensor:
+    """Return the same random features (n, WAVES) of sensors (n, D) at each call."""
+    generator = torch.Generator().manual_seed(0)
+    count = sensors.shape[1]
+    directions = torch.randn(count, WAVES, generator=generator) * WAVE_FREQUENCY / count**0.5
+    return (sensors @ directions + 2 * torch.pi * torch.rand(WAVES, generator=generator)).cos()
+
+
+def _held_out_errors(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    """Return the median error (K,) of `ridge` on rows that it was not fitted to."""
+    is_held_out = torch.arange(len(inputs)) % HELD_OUT_EVERY == 0
+    weight, bias = ridge(inputs[~is_held_out], targets[~is_held_out])
+    return (targets[is_held_out] - inputs[is_held_out] @ weight.T - bias).abs().median(0).values
 
 
 Regression = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]

@@ -20,13 +20,14 @@ from model_based_learners import (
     train,
 )
 
+from gala_mpi.control.history import HistoryLayout
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithm import Saved
-from gala_mpi.learning.model_based.evidence import Evidence
+from gala_mpi.learning.model_based.evidence import REWARD_ERROR, WEIGHT, Evidence
 from gala_mpi.learning.model_based.experience import Experience, Units
 from gala_mpi.learning.model_based.learner import Imagination
 from gala_mpi.learning.model_based.losses import ModelAutograd
-from gala_mpi.learning.model_based.regression import ridge
+from gala_mpi.learning.model_based.regression import fit_changes, logistic, ridge
 from gala_mpi.learning.model_based.world import Actor, Network, step_features
 from gala_mpi.learning.replay import ReplayBuffer
 from gala_mpi.train.builtin_callbacks import ProgressDisplay
@@ -49,6 +50,39 @@ def test_least_squares_ignore_rare_jumps_and_shrink_what_is_noise():
     assert (weight[0, 0], bias[0]) == pytest.approx((2, 1), abs=0.02)
     assert weight[0, 1:].norm() < 0.02
     assert weight[1].norm() < 0.15
+
+
+def test_rare_failures_at_one_end_leave_no_risk_elsewhere():
+    """A failure may cost as much as a thousand steps, so even a risk of 1 in 1,000 would outweigh the reward."""
+    levels = torch.randn(1000, 1, generator=torch.Generator().manual_seed(0))
+    levels[:6] = -5
+    weight, bias = logistic(levels, (levels == -5).float())
+    assert (weight * 0 + bias).sigmoid() < 5e-4 < 0.2 < (weight * -5 + bias).sigmoid()
+
+
+@pytest.mark.parametrize("shows_the_state", [True, False])
+def test_past_changes_enter_the_linear_fit_only_if_the_sensors_miss_something(shows_the_state):
+    """A sensor follows a nonlinear function of itself, or else a load that drifts unseen."""
+    generator = np.random.default_rng(0)
+    actions = generator.uniform(-1, 1, 400)
+    loads = np.cumsum(0.05 * generator.standard_normal(400))
+    state, change, rows = 0.0, 0.0, []
+    for before, action, load in zip(np.roll(actions, 1), actions, loads, strict=True):
+        row = [state, change, before, action]
+        change = 0.3 * action - 0.1 * state + (0.2 * np.sin(state + 1) ** 2 if shows_the_state else load)
+        rows.append([*row, change])
+        state += change
+    table = torch.tensor(rows, dtype=torch.float32)
+    weight, _ = fit_changes(table[:, :-1], table[:, -1:], HistoryLayout(1, 1, 1, 1))
+    assert weight[0, 1] == 0 if shows_the_state else weight[0, 1] > 0.8
+
+
+def test_a_model_that_only_guesses_makes_actions_far_dearer_than_a_fair_one():
+    fit = fitted(single_steps(100, drift, tracking))
+    fair = Evidence()
+    fair.sums[[WEIGHT, REWARD_ERROR]] = 1, 0.2
+    efforts = [Imagination(fit, evidence, 0.99)._objective.effort for evidence in (fair, Evidence())]
+    assert efforts == pytest.approx([0.2, 5], abs=0.01)
 
 
 def test_the_cost_of_a_tracking_error_is_found_and_holds_beyond_the_data():

@@ -42,7 +42,7 @@ def test_a_perturbed_plant_answers_as_the_model_does_to_shifted_and_amplified_ac
     usual = experience.actions.mean(0)
     expected = change(plant, usual + 1.5 * (torch.stack([early, late], -1) - usual))
     nominal = change(plant, lags)
-    with Margins(plant, experience, 1.0).perturbed(np.array([-1, 0.25]), 1.5) as perturbed:
+    with Margins(plant, experience, 1.0).perturbed(np.tile([-1, 0.25], (4, 1)), 1.5) as perturbed:
         torch.testing.assert_close(change(perturbed, lags), expected)
     assert torch.equal(change(plant, lags), nominal)
 
@@ -61,14 +61,33 @@ def test_a_misread_window_is_that_of_noisy_readings():
 
 def test_the_margins_follow_the_models_dead_time_and_a_set_point_has_no_noise():
     margins, _ = margins_after(100)
-    assert margins.leads == margins.delays == [1]
+    assert margins.leads[0] == margins.delays[0] == [1.2]
     assert margins.noise[0] > 0 == margins.noise[1]
 
 
-def test_a_plant_without_dead_time_has_margins_only_under_disturb():
+def test_a_plant_without_dead_time_has_margins_only_under_disturb_or_with_a_tracked_signal():
     fit = fitted(single_steps(50, drift, tracking))
     assert Imagination(fit, Evidence(), 0.99, margins=1.0)._margins is None
     assert Imagination(fit, Evidence(), 0.99, margins=1.0, disturbs=True)._margins.noise.any()
+    assert Imagination(fit, Evidence(), 0.99, margins=1.0, tracks=True)._margins.noise.any()
+    assert Imagination(fit, Evidence(), 0.99, margins=0.0, tracks=True)._margins is None
+
+
+@pytest.mark.parametrize(("size", "lead", "delay"), [(1, 0.6, 0.6), (2, 1, 1.2)])
+def test_each_sensor_has_the_margins_of_its_own_dead_time(size, lead, delay):
+    """The first actuator reaches the first sensor after one period, and the second one, weakly, after three."""
+    random = Random(0, LAYOUT, [8])
+    plant = random.plant()
+    plant.weight.zero_()
+    newest = LAYOUT.action_columns.start
+    plant.weight[0, newest], plant.weight[1, newest + 2 * LAYOUT.action_size] = 1, 0.1
+    experience = fitted(single_steps(20, drift, tracking)).experience
+    experience.actions, experience.changes = random.normal(20, 2), random.normal(20, 3)
+    margins = Margins(plant, experience, size)
+    periods = np.array([[1, 0], [1, 0], [3, 0], [0, 0]])
+    assert margins.leads == pytest.approx(lead * periods) and margins.delays == pytest.approx(delay * periods)
+    with margins.perturbed(-periods, 1.0) as prompt:
+        assert prompt.weight[:, LAYOUT.size].tolist() == pytest.approx([1, 0.1, 0])
 
 
 @pytest.mark.extended
@@ -76,7 +95,7 @@ def test_without_margins_only_disturb_varies_the_plant_and_it_spares_real_episod
     margins, plain_steps = margins_after(30, margins=0)
     assert margins is None
     margins, steps = margins_after(30, margins=0, disturb=True)
-    assert steps == plain_steps and margins.leads == [0] and margins.delays == [1] and margins.noise.any()
+    assert steps == plain_steps and not margins.leads.any() and (margins.delays == 1).all() and margins.noise.any()
     limited = {"max_action_change": (10.0,)}
     assert margins_after(30, disturb=True, **limited)[1] != margins_after(30, **limited)[1]
 
