@@ -26,7 +26,7 @@ import sys
 
 import lazy_loader
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 # Each name of __init__.pyi is imported on first use, as a topology needs neither torch nor MPI.
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 __all__ += ["__version__"]
