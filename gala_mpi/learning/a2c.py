@@ -53,6 +53,7 @@ class A2C(OnPolicy):
         # It is a tensor, so that a CUDA graph sees it change.
         self._entropy_weight = torch.zeros((), device=self.flat.data.device)
         self._graph: CudaGraph[Terms] | None = None
+        self._measured_steps = 0
         self._idle_steps: torch.Tensor | int = 0
 
     def learn(self, rollout: Rollout, progress: float, *, measure: bool) -> Losses:
@@ -72,8 +73,11 @@ class A2C(OnPolicy):
         return Losses(**metrics, **step_norms)
 
     def _count_dead(self, is_active: torch.Tensor, steps: int) -> torch.Tensor:
-        """Note which units (U,) were active in some more steps. Return the share of dead ones, or NaN if U is 0."""
+        """Note which units (U,) were active in some more steps. Return the share of dead ones, or NaN if unknown."""
+        self._measured_steps += steps
         self._idle_steps = ~is_active * (self._idle_steps + steps)
+        if self._measured_steps < DEAD_AFTER_STEPS:
+            return torch.tensor(torch.nan)
         return (self._idle_steps >= DEAD_AFTER_STEPS).float().mean()
 
     def _gradient(self, rollout: Rollout, measure: bool, lap: Callable[[str], None]) -> Terms:

@@ -100,7 +100,9 @@ _OF_ALGORITHM = (
     Column("explained_variance", "<f4", "1", "1 - var(returns - values) / var(returns), over the valid rows"),
     Column("policy_divergence", "<f4", "nat", "PPO: divergence from the rollout's policy, mean over the steps"),
     Column("clip_fraction", "<f4", "1", "PPO: share of rows whose probability has moved beyond the clip range"),
-    Column("dead_units", "<f4", "1", "share of hidden units and filters with ReLU that were 0 in 1,000 steps on end"),
+    Column(
+        "dead_units", "<f4", "1", "share of units and filters with ReLU that were 0 in the last 1,000 recorded steps"
+    ),
 )
 LEARNED = tuple(column.name for column in _OF_ALGORITHM)
 """The columns of `updates` that an algorithm may fill."""
@@ -304,8 +306,9 @@ READING = {
     "vary. Bad: 0 to four digits for hundreds of updates: the critic is dead. NaN alone: as `update_norm`",
     "policy_divergence": "around 0.01. Bad: 0.1 and more: smaller steps, or `--target-divergence`. NaN with A2C",
     "clip_fraction": "0.05 to 0.2. Bad: 0, or half and more. NaN with A2C",
-    "dead_units": "below 0.1, and steady. Bad: it rises for long: the network can learn ever less. NaN where there is "
-    "no ReLU, and where gradients are found by recomputation: with PPO, a core or a network of your own",
+    "dead_units": "below 0.1, and steady. Bad: it rises for long: the network can learn ever less. NaN until a start has "
+    "recorded so many steps, where there is no ReLU, and where gradients are found by recomputation: with PPO, a "
+    "core or a network of your own",
     "rollout_s": "grows by the same amount in each update. Bad: it jumps: a simulator is slow at times",
     "learn_s": "grows by the same amount in each update. Bad: it jumps: other programs use the same cores",
     "exchange_s": "about a hundredth of `rollout_s` and `learn_s` together. Bad: a tenth and more",

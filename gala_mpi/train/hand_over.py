@@ -1,7 +1,7 @@
 """Under --algorithm auto, SAC goes on from the transitions of a model-based learner that fails.
 
 Rank 0 judges, and asks all ranks to stop. They then resume the run together, in a new segment with SAC's
-settings. Counters and transitions go on, and the networks are new. benchmarks/learning/budgets.md has the scores.
+settings. Counters and transitions go on, and the networks are new. docs/results/suite.md has the scores.
 
 The budget and the options that the user gave stay. SAC ignores the model's history, unless --history or --disturb was
 given. The model-based policy is kept as the best checkpoint until SAC has a better one. With --eval-every that is the

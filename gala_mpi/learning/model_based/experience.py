@@ -61,7 +61,7 @@ class ModelHeuristics:
     """The same for the action's squared move. Off: 0."""
     distrust: float = 4.0
     """The squared action also costs this many times that error's fourth power. So a model that is little better than
-    a guess keeps the policy near no control, and a good one does not hold it back. Off: 0."""
+    a guess keeps the actions near the middle of their range, and a good one does not hold them back. Off: 0."""
     patience: float = 0.25
     """With margins, the squared move also costs this for each period of dead time. Such a plant cannot follow quick
     moves, which only pass noise on to the actuator. Off: 0."""

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from gala_mpi.control.disturbances import LATE, NOISY
+from gala_mpi.control.disturbances import LATE, NOISY, STRONGER
 from gala_mpi.envs.spaces import Array
 from gala_mpi.learning.model_based.experience import Experience, tensor
 from gala_mpi.learning.model_based.losses import ROWS
@@ -58,7 +58,7 @@ class Margins:
         plant: The model.
         experience: What it was fitted to.
         size: The value of --margins, a factor on all of them.
-        disturbs: Whether --disturb asks for its delay, and for gains and noise of at least their usual size.
+        disturbs: Whether --disturb asks for its delay, and for at least its gains and noise.
 
     Attributes:
         leads: The most periods (1 + D, A) by which an action acts earlier, in the rows of `dead_times`.
@@ -74,10 +74,11 @@ class Margins:
         periods = dead_times(plant)
         self.delays = size * DEAD_TIME_SHARE * periods
         self.leads = np.minimum(self.delays, periods)
+        self.log_gain = size * math.log(LARGEST_GAIN)
         if disturbs:
+            self.log_gain = max(self.log_gain, math.log(STRONGER.gain))
             self.delays = np.maximum(self.delays, LATE.delay)
             size = max(size, 1)
-        self.log_gain = size * math.log(LARGEST_GAIN)
         median_changes = (plant.ratios * experience.changes.abs().median(0).values).numpy()
         self.noise = size * np.minimum(NOISY.noise, NOISE_IN_CHANGES * median_changes)
 

@@ -114,7 +114,7 @@ def fit_changes(
 
     Past changes reveal what the sensors miss. But where those show the whole state of a nonlinear plant, a linear fit
     uses past changes only to extrapolate the last motion, which misleads a policy that moves otherwise. So they are
-    left out if a smooth function of the present sensors predicts clearly better.
+    left out if a smooth function of the present sensors predicts most of the moving ones clearly better.
     """
     if layout.changes and len(inputs) > 2 * HELD_OUT_EVERY:
         present = inputs.clone()
@@ -122,7 +122,7 @@ def fit_changes(
         smooth = torch.cat([present, _waves(inputs[:, layout.observation_columns])], 1)
         ratios = _held_out_errors(smooth, changes) / _held_out_errors(inputs, changes)
         is_moving = changes.abs().median(0).values > 0
-        if ratios[is_moving].nanmedian() < HEURISTICS.whole_state_error:
+        if 2 * (ratios[is_moving] < HEURISTICS.whole_state_error).sum() > is_moving.sum():
             return ridge(present, changes)
     return ridge(inputs, changes)
 

@@ -226,7 +226,7 @@ def test_a_unit_is_dead_only_if_it_stays_inactive(monkeypatch: pytest.MonkeyPatc
     turns = (torch.tensor([True, turn % 2 == 0, turn % 2 == 1, False]) for turn in range(updates))
     monkeypatch.setattr(type(rollout.engine), "active_units", lambda _: next(turns))
     shares = [float(update(learner, measure=True).dead_units) for _ in range(updates)]
-    assert shares == [0] * (updates - 1) + [0.25]
+    assert np.isnan(shares[:-1]).all() and shares[-1] == 0.25
 
 
 @pytest.mark.parametrize(("decay", "left"), [("linear", {0.75: 0.25}), ("cooldown", {0.5: 1, 0.8: 1, 0.95: 0.25})])

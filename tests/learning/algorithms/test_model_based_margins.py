@@ -96,6 +96,7 @@ def test_without_margins_only_disturb_varies_the_plant_and_it_spares_real_episod
     assert margins is None
     margins, steps = margins_after(30, margins=0, disturb=True)
     assert steps == plain_steps and not margins.leads.any() and (margins.delays == 1).all() and margins.noise.any()
+    assert margins.log_gain == pytest.approx(np.log(1.25))
     limited = {"max_action_change": (10.0,)}
     assert margins_after(30, disturb=True, **limited)[1] != margins_after(30, **limited)[1]
 
