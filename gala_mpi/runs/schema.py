@@ -306,8 +306,8 @@ READING = {
     "vary. Bad: 0 to four digits for hundreds of updates: the critic is dead. NaN alone: as `update_norm`",
     "policy_divergence": "around 0.01. Bad: 0.1 and more: smaller steps, or `--target-divergence`. NaN with A2C",
     "clip_fraction": "0.05 to 0.2. Bad: 0, or half and more. NaN with A2C",
-    "dead_units": "below 0.1, and steady. Bad: it rises for long: the network can learn ever less. NaN until a start has "
-    "recorded so many steps, where there is no ReLU, and where gradients are found by recomputation: with PPO, a "
+    "dead_units": "below 0.1, and steady. Bad: it rises for long: the network can learn ever less. NaN until a start "
+    "has recorded so many steps, where there is no ReLU, and where gradients are found by recomputation: with PPO, a "
     "core or a network of your own",
     "rollout_s": "grows by the same amount in each update. Bad: it jumps: a simulator is slow at times",
     "learn_s": "grows by the same amount in each update. Bad: it jumps: other programs use the same cores",

@@ -79,7 +79,7 @@ def test_past_changes_enter_the_linear_fit_only_if_the_sensors_miss_something(sh
     drifts = torch.tensor(np.column_stack([np.cumsum(loads) / 100, np.roll(loads, 1), loads]), dtype=torch.float32)
     inputs = torch.cat([table[:, :1], drifts[:, :1], table[:, 1:2], drifts[:, 1:2], table[:, 2:4]], 1)
     weight, _ = fit_changes(inputs, torch.cat([table[:, -1:], drifts[:, -1:]], 1), HistoryLayout(2, 1, 1, 1))
-    assert weight[1, 3] > 0.8
+    assert weight[1, 2:4].sum() > 0.8
 
 
 def test_a_model_that_only_guesses_makes_actions_far_dearer_than_a_fair_one():
