@@ -26,7 +26,7 @@ from suite.results import CONTROLLER
 from suite.tables import budgets, games, guides, plants, processes, scores, speed, times
 from suite.tables.common import markdown, published, raw_file
 from suite.tables.curves import draw_sweep
-from suite.tables.scores import CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO, PPO_ON_8, Side
+from suite.tables.scores import AUTO, CONTINUOUS, HELD_OUT, PEER_DROQ, PEER_PPO, PEER_SAC, PPO_ON_8, Side
 
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted((ROOT / "benchmarks").rglob("*.md"))]
@@ -50,12 +50,13 @@ def headline() -> str:
         ["An electric motor: return after 10,000 steps", *_on_plant("motor")],
         [
             "[Score on five held-out tasks](docs/results/suite.md); 0 is no control, 1 a reference",
-            f"PPO: {PPO.iqm(HELD_OUT)} on one rank, {PPO_ON_8.iqm(HELD_OUT)} on eight",
+            f"PPO: {AUTO.iqm(HELD_OUT)} on one rank, {PPO_ON_8.iqm(HELD_OUT)} on eight",
             f"stable-baselines3's PPO: {PEER_PPO.iqm(HELD_OUT)}",
         ],
         [
-            "[Time for PPO to solve Pendulum](docs/results/gossip.md#throughput) on 32 ranks, one of them half as fast",
-            *times.straggler_race(),
+            "[Seconds to a return of 4.5 on MinAtar Breakout](docs/results/gossip.md#throughput) with 16 ranks, "
+            "one of them half as fast",
+            *games.uneven_steps_race(),
         ],
     ]
     return markdown(["Measurement", "gala-mpi", "Compared with"], rows)
@@ -63,31 +64,25 @@ def headline() -> str:
 
 GENERATED: dict[str, Callable[[], str]] = {
     "headline": headline,
-    "suite, tuning": partial(scores.suite_table, "suite", 0),
-    "suite, held out": partial(scores.suite_table, "suite", 1),
-    "32 ranks, tuning": partial(scores.suite_table, "suite-ranks", 0),
-    "32 ranks, held out": partial(scores.suite_table, "suite-ranks", 1),
-    "relay, one group": partial(Side("suite-relay", "relayed", 32).score_range, "gantry"),
-    "relay, four groups": partial(Side("suite-relay", "4 nodes", 32).score_range, "gantry"),
-    "no relay": partial(Side("suite-relay", "plain", 32).score_range, "gantry"),
-    "model-based": scores.model_based_table,
+    "auto": scores.auto_table,
+    "held out": scores.held_out_table,
+    "relay, one group": partial(Side("suite-relay", "relayed", 32, 0.5).score_range, "gantry"),
+    "relay, four groups": partial(Side("suite-relay", "4 nodes", 32, 0.5).score_range, "gantry"),
+    "no relay": partial(Side("suite-relay", "plain", 32, 0.5).score_range, "gantry"),
     "model-based, ranks": scores.model_based_ranks_table,
-    "model-based, longer film": partial(scores.LONGER_MODEL_BASED.score_range, "film"),
-    "SAC": scores.sac_table,
-    "peers, held out": scores.peers_table,
-    "PPO, continuous": partial(PPO.iqm, CONTINUOUS),
+    "PPO, continuous": partial(AUTO.iqm, CONTINUOUS),
     "best of all peers": partial(scores.best_of, PEER_PPO, PEER_SAC, PEER_DROQ),
     "time": times.time_table,
-    "time, straggler": times.straggler_table,
     "plants": lambda: plants.plants_table(raw_file("plants")),
     "margins, stress": processes.stress_table,
     "margins, zone": processes.zone_table,
-    "margins, cost": processes.cost_table,
+    "pendulum": processes.pendulum_table,
     "meshes": guides.meshes_table,
-    "auto": budgets.auto_table,
     "each algorithm": budgets.algorithms_table,
     "four times": budgets.long_table,
     "imagined steps": guides.imagination_lead,
+    "Pong, wall time": partial(speed.wall_time_lead, "pong", "sb3"),
+    "Pendulum, wall time": partial(speed.wall_time_lead, "pendulum", "rltools"),
     "memory": speed.memory_table,
     "kill and resume": speed.resume_table,
     "lost ranks": speed.lost_ranks_table,
@@ -100,8 +95,6 @@ GENERATED: dict[str, Callable[[], str]] = {
     "rates of the paper's method": games.paper_rates_table,
     "uneven steps": games.uneven_steps_table,
     "time to a level": games.time_to_level_table,
-    "Pong, methods": games.pong_methods_table,
-    "robustness": games.robustness_table,
     "epsilon-ball": games.epsilon_ball_table,
 }
 

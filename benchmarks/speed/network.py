@@ -1,6 +1,6 @@
 """What the exchange costs between hosts: training throughput on a virtual cluster of one-rank hosts.
 
-    python benchmarks/speed/network.py --hosts 2 --rate 1gbit --out benchmarks/results/network-mpich.json
+    python benchmarks/speed/network.py --hosts 2 --rate 1gbit --out network.json
 
 Trains with gossip, as it is and with half the bytes (float16), without an exchange and with all-reduce, in turn (A B
 C D A B C D), on hosts that are network namespaces (harness/cluster.py) with links of `--rate`. Printed are the agent

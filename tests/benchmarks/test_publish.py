@@ -9,11 +9,11 @@ with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(ROOT / "benchmarks" / "learning")
     import publish
     from suite.results import Run
-    from suite.tables.common import aggregate
+    from suite.tables.common import aggregate, raw_file
     from suite.tables.plants import plants_table
     from suite.tables.scores import score_tables
     from suite.tables.summaries import summary_table
-    from suite.tables.times import median_time
+    from suite.tables.times import speed_up
     from suite.tasks import TASKS
 
 RUN = Run("default", 1, "gossip", 1.0, "gantry", 1, {}, "earlier", processor_s=2)
@@ -39,14 +39,18 @@ def test_tables_and_figures_are_replaced_and_the_text_is_kept(monkeypatch):
         publish.current("<!-- generated: tabel -->")
 
 
-@pytest.mark.parametrize(("given_up_s", "shown"), [(10, "over 20"), (25, "over 25"), (40, "31")])
-def test_a_median_that_depends_on_a_run_that_was_given_up_is_a_lower_bound(given_up_s, shown):
-    runs = [replace(RUN, measures={"seconds": one, "reached": one != given_up_s}) for one in (given_up_s, 20, 30.5)]
-    assert median_time(runs) == shown
+@pytest.mark.parametrize(
+    ("given_up_s", "shown", "inverse"),
+    [(10, "over 2.0", "under 0.5"), (25, "over 2.5", "under 0.4"), (40, "3.0", "0.3")],
+)
+def test_a_median_that_depends_on_a_run_that_was_given_up_is_a_lower_bound(given_up_s, shown, inverse):
+    runs = [replace(RUN, measures={"seconds": one, "reached": one != given_up_s}) for one in (given_up_s, 20, 30)]
+    quick = [replace(RUN, measures={"seconds": 10, "reached": True})]
+    assert (speed_up(runs, quick), speed_up(quick, runs)) == (shown, inverse)
 
 
 def test_the_times_of_the_readme_were_measured():
-    assert "over " not in publish.headline()
+    assert all(run.steps < run.budget for run in raw_file("uneven-steps"))
 
 
 def test_the_interval_is_over_seeds_and_not_over_tasks():

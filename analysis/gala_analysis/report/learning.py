@@ -102,8 +102,10 @@ def _by_rewards(findings: Findings, early: Verdict) -> Verdict:
         return replace(early, more=f"{early.more} {way}, which is small beside its fluctuations.")
     more = (
         f"{way}. That is only a hint, since rewards also change within an episode, and the returns of whole episodes "
-        f"cannot confirm it yet. {early.more} To judge the policy now, run gala-mpi eval."
+        f"cannot confirm it yet. {early.more}"
     )
+    if not findings.comparisons:
+        more += " To judge the policy now, run gala-mpi eval with --baseline."
     return Verdict("look", f"Rewards are {'rising' if gained > 0 else 'falling'}", more)
 
 

@@ -1,10 +1,10 @@
-"""The manual's tables on budgets, from the lists `auto` and `budgets`."""
+"""The tables of each algorithm's scores by budget, from the list `budgets`."""
 
 from __future__ import annotations
 
 from statistics import median
 
-from suite.tables.common import grouped, list_scores, markdown, published, raw_file
+from suite.tables.common import list_scores, markdown, published
 from suite.tasks import TASKS
 
 FACTORS = (0.0333, 0.1, 1.0)
@@ -14,17 +14,6 @@ LETTERS = {"model-based": "M", "sac": "S", "ppo": "P"}
 
 def _scores(label: str, task: str, factor: float) -> list[float]:
     return [run.score for run in published("budgets", task=task, label=label, budget_factor=factor)]
-
-
-def auto_table() -> str:
-    """Tabulate each run of auto, with the steps after which SAC took over."""
-    rows = []
-    for runs in grouped(raw_file("auto"), "task", "budget", "ranks").values():
-        seeds = ", ".join(str(run.seed) for run in runs)
-        hand_overs = ", ".join(str(run.get("hand_over_steps") or "none") for run in runs)
-        sizes = f"{runs[0].budget:,}", str(runs[0].ranks)
-        rows.append([runs[0].task, *sizes, seeds, hand_overs, list_scores(run.score for run in runs)])
-    return markdown(["Task", "Budget", "Ranks", "Seeds", "Hand-over after", "Scores"], rows)
 
 
 def algorithms_table() -> str:

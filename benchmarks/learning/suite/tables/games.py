@@ -7,9 +7,8 @@ from statistics import mean
 
 import numpy as np
 
-from suite.peers import ZOO_A2C
 from suite.plants import Array
-from suite.results import OURS, Run
+from suite.results import Run
 from suite.tables.common import grouped, list_scores, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
@@ -67,15 +66,23 @@ def uneven_steps_table() -> str:
 
 
 def paper_rates_table() -> str:
-    """Tabulate the final returns of the paper's ring and of synchronous A2C at each rate. The best ones are bold."""
-    runs = sorted(raw_file("paper-rates"), key=lambda run: (run.task, run.ranks, run.get("learning_rate")))
+    """Tabulate each seed's final return in the paper's ring and in synchronous A2C. The best mean of a row is bold."""
+    runs = sorted(raw_file("paper-rates"), key=lambda run: (run.task, run.ranks))
+    rates = sorted({run.get("learning_rate") for run in runs})
     rows = []
     for line in grouped(runs, "task", "ranks").values():
-        returns = _returns(line)
-        cells = [f"**{one:.1f}**" if one == np.nanmax(returns) else f"{one:.1f}" for one in returns]
+        returns = [_returns(matching(line, learning_rate=rate)) for rate in rates]
+        best = returns.index(max(filter(None, returns), key=mean))
+        cells = ["; ".join(f"{one:.1f}" for one in seeds) for seeds in returns]
+        cells[best] = f"**{cells[best]}**"
         rows.append([_game(line[0].task), "synchronous" if line[0].ranks == 1 else "ring", *cells])
-    rates = sorted({run.get("learning_rate") for run in runs})
     return markdown(["Game", "Method", *map(str, rates)], rows)
+
+
+def uneven_steps_race() -> list[str]:
+    """Return the cells with each seed's seconds to the run's stop under gossip and all-reduce, with one slow rank."""
+    sides = ((name, published("uneven-steps", exchange=exchange)) for exchange, name in METHODS.items())
+    return [f"{name}: " + "; ".join(f"{run.get('seconds'):.0f}" for run in runs) for name, runs in sides]
 
 
 def _game(task: str) -> str:
@@ -128,42 +135,10 @@ def _rate_titles(run: Run) -> tuple[str, str]:
     return job, f"{run.get('learning_rate')}, {run.get('adam_beta1')}"
 
 
-def pong_methods_table() -> str:
-    """Tabulate the paper's method and synchronous A2C on Pong."""
-    return _spreads_table(raw_file("pong"), {"method": "label"}, ["steps_to_level", "mean_return"])
-
-
 def epsilon_ball_table() -> str:
     """Tabulate the consensus distance in the paper's ring, with its bounds."""
     runs = published("epsilon-ball", exchange="gossip")
     return _spreads_table(runs, {"ranks": "ranks", "rate": "learning_rate"}, ["radius", "expected", "bound"])
-
-
-def robustness_table() -> str:
-    """Tabulate how many runs reach the peer's mean return, and the IQM of returns that are scaled for each game.
-
-    A run that has diverged, or finished no episode, counts as the worst of its game.
-    """
-    from gala_analysis.compare import estimate, middle
-
-    ours = published("robustness", method=OURS)
-    games = sorted({run.task for run in ours})
-    rows = []
-    for ranks, method in ((ranks, method) for ranks in (4, 16) for method in ("synchronous", "ring")):
-        runs = matching(ours, ranks=ranks, label=method)
-        reached = 0
-        scores = []
-        for game in games:
-            level = mean(_returns(published("robustness", method=ZOO_A2C, task=game)))
-            everyone = _returns(matching(ours, task=game))
-            own = np.array(_returns(matching(runs, task=game)))
-            reached += int((own >= level).sum())
-            own = np.where(np.isnan(own), np.nanmin(everyone), own)
-            scores.append((own - np.nanmin(everyone)) / (np.nanmax(everyone) - np.nanmin(everyone)))
-        value, low, high = estimate(middle, scores)
-        simulators = ranks * runs[0].settings["simulators"]
-        rows.append([str(simulators), method, str(reached), f"{value:.3g} ({low:.3g} to {high:.3g})"])
-    return markdown(["all_simulators", "method", "reached", "iqm of the scaled return"], rows)
 
 
 def _returns(runs: Sequence[Run]) -> list[float]:

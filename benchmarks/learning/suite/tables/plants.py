@@ -31,7 +31,7 @@ COLUMNS = {
 }
 TITLES = {NO_CONTROL: "no control", CONTROLLER: "simple controller"}
 # The first labels of the table. Any others follow.
-ORDER = (NO_CONTROL, CONTROLLER, "model-based", "model-based on 8", "SAC", "PPO")
+ORDER = (NO_CONTROL, CONTROLLER, "model-based", "SAC", "PPO")
 # A cell names its steps if they differ from the plant's budget by more than this share.
 STEPS_TOLERANCE = 0.05
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from suite.results import CONTROLLER, Run
-from suite.tables.common import grouped, list_scores, markdown, published
-from suite.tasks import NOMINAL, PROCESSES, TASKS, find_task
+from suite.tables.common import list_scores, markdown, published
+from suite.tasks import NOMINAL, PROCESSES, find_task
 
 LIST = "margins"
 DEFAULT = "default"
 # The label and the ranks of each column of the first table.
 COLUMNS = {"Default": (DEFAULT, 1), "8 ranks, half the steps": (DEFAULT, 8), "`--margins 0`": ("nominal optimum", 1)}
-WITHOUT_MARGINS = ("suite-model-based", "suite-model-based-ranks")
 
 
 def _ratios(runs: Sequence[Run], controller: Run, case: str, measure: str) -> str:
@@ -50,18 +49,9 @@ def zone_table() -> str:
     return markdown(["Zone, in two days", "Euros", "Hours outside", "Euros in a draught", "Hours outside"], rows)
 
 
-def cost_table() -> str:
-    """Tabulate the scores on tasks of the suite, beside those that were published without margins."""
-    rows = []
-    for task in (name for name in TASKS if published(LIST, task=name)):
-        for (steps,), runs in grouped(published(LIST, task=task), "total_steps").items():
-            earlier = [
-                run
-                for name in WITHOUT_MARGINS
-                for run in published(name, task=task, ranks=1, algorithm="model-based")
-                if run.budget == steps
-            ]
-            seeds = ", ".join(str(run.seed) for run in runs)
-            scores = (list_scores(run.score for run in side) for side in (runs, earlier))
-            rows.append([task, f"{steps:,}", seeds, *scores])
-    return markdown(["Task", "Steps", "Seeds", "Default", "Version 0.4.0, seeds 1 to 3"], rows)
+def pendulum_table() -> str:
+    """Tabulate the scores of ten seeds on the pendulum."""
+    runs = published(LIST, task="pendulum")
+    return markdown(
+        ["Pendulum", "Seeds 1 to 10"], [[f"{runs[0].budget:,} steps", list_scores(run.score for run in runs)]]
+    )

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
 from statistics import median
 from typing import NamedTuple
 
 from gala_mpi.units import format_count
 from suite.peers import DROQ, STABLE_BASELINES
 from suite.results import Run
-from suite.tables.common import aggregate, list_scores, markdown, matching, published, raw_file
-from suite.tasks import DISCRETE, FURTHER_TASKS, GROUPS, TASKS, TASKS_AND_PROBES, find_task
+from suite.tables.budgets import FACTORS, LETTERS
+from suite.tables.common import aggregate, list_scores, markdown, matching, published
+from suite.tasks import DISCRETE, GROUPS, TASKS, TASKS_AND_PROBES, find_task
 
 HELD_OUT = GROUPS["held-out"]
 CONTINUOUS = [name for name in HELD_OUT if name not in DISCRETE]
@@ -46,11 +46,15 @@ class Side(NamedTuple):
     file: str
     label: str
     ranks: int = 1
+    budget_factor: float = 1.0
+
+    def runs(self, task: str) -> list[Run]:
+        """Return the runs on a task, in the order of their seeds."""
+        return published(self.file, label=self.label, ranks=self.ranks, budget_factor=self.budget_factor, task=task)
 
     def scores(self, tasks: Iterable[str]) -> list[list[float]]:
         """Return the scores of each task's seeds, in their order."""
-        own = published(self.file, label=self.label, ranks=self.ranks)
-        return [[run.score for run in own if run.task == task] for task in tasks]
+        return [[run.score for run in self.runs(task)] for task in tasks]
 
     def iqm(self, tasks: Iterable[str]) -> str:
         """Return the interquartile mean over these tasks, without its interval."""
@@ -67,52 +71,38 @@ class Side(NamedTuple):
         return f"{min(scores):z.2f} to {max(scores):z.2f}"
 
 
-PPO = Side("suite", "default")
+AUTO = Side("auto", "auto")
 PPO_ON_8 = Side("suite", "default", 8)
-SAC_ON_8 = Side("suite-sac", "default SAC", 8)
-MODEL_BASED = Side("suite-model-based", "default model-based")
-LONGER_MODEL_BASED = Side("suite-model-based-long", MODEL_BASED.label)
-FURTHER_PPO = Side("suite-model-based", "default")
+PPO_ON_32 = Side("suite", "default", 32)
 PEER_PPO = Side("suite", STABLE_BASELINES)
 PEER_SAC = Side("suite-sac-long", f"{STABLE_BASELINES} SAC")
-PEER_SHORT_SAC = Side("suite-sac", f"{STABLE_BASELINES} SAC")
-PEER_DROQ = Side("suite-droq", DROQ)
+PEER_DROQ = Side("suite-droq", DROQ, budget_factor=0.1)
 
 
-def suite_table(file: str, index: int) -> str:
-    """Return one of the tables that the suite prints for a raw file."""
-    return list(score_tables(raw_file(file)))[index]
-
-
-def sac_table() -> str:
-    """Tabulate our SAC with a tenth of the steps, beside the peer's with as many and our PPO with all."""
-    tasks = [name for name in TASKS if name not in DISCRETE]
-    tuning = [name for name in tasks if name not in HELD_OUT]
+def auto_table() -> str:
+    """Tabulate the scores of auto at each budget, with the algorithms that ended them, beside the peer's."""
+    sides = [AUTO._replace(budget_factor=factor) for factor in FACTORS]
     rows = []
-    for task in tasks:
-        peer, ppo = (side.scores([task])[0] for side in (PEER_SHORT_SAC, PPO_ON_8))
-        seeds = SAC_ON_8.seeds(task)
-        rows.append([f"*{task}*" if task in HELD_OUT else task, seeds, f"{median(peer):z.2f}", f"{median(ppo):z.2f}"])
-    means = [f"{side.iqm(tuning)}; *{side.iqm(CONTINUOUS)}*" for side in (SAC_ON_8, PEER_SHORT_SAC, PPO_ON_8)]
-    header = [
-        "task",
-        "SAC on 8 ranks",
-        "stable-baselines3's SAC with as many steps, median",
-        "PPO on 8 ranks with ten times the steps, median",
-    ]
-    return markdown(header, [*rows, ["**IQM**, tuning; *held-out*", *means]])
+    for task in TASKS:
+        cells = []
+        for side in sides:
+            letters = dict.fromkeys(LETTERS[run.get("choice")] for run in side.runs(task))
+            cells.append(f"{'/'.join(letters)}: {side.seeds(task)}")
+        rows.append([f"*{task}*" if task in HELD_OUT else task, *cells, PEER_PPO.seeds(task)])
+    for title, tasks in (("**IQM**, tuning", GROUPS["tuning"]), ("**IQM**, *held out*", HELD_OUT)):
+        rows.append([title, *(aggregate(side.scores(tasks)) for side in (*sides, PEER_PPO))])
+    return markdown(["Task", "A thirtieth of the budget", "A tenth", "The whole", "stable-baselines3, the whole"], rows)
 
 
-def model_based_table() -> str:
-    """Tabulate the model-based learner with a twenty-fifth of the steps, beside PPO with all."""
-    tasks = {name: task for name, task in (TASKS | FURTHER_TASKS).items() if name not in DISCRETE}
-    rows = []
-    for name, task in sorted(tasks.items(), key=lambda item: item[1].held_out):
-        seeds = MODEL_BASED.seeds(name)
-        ppo = median(_ppo_scores(name))
-        rows.append([f"*{name}*" if task.held_out else name, f"{task.steps // 25:,}", seeds, f"{ppo:z.2f}"])
-    header = ["Task", "Steps", "Seeds 1 to 3", "PPO's median, from 25 times the steps"]
-    return markdown(header, [*rows, ["median of all runs", "", *_medians_of_all_runs()]])
+def held_out_table() -> str:
+    """Tabulate PPO on several ranks, and the off-policy peers, on the held-out tasks."""
+    sides = {
+        "PPO on 8 ranks": PPO_ON_8,
+        "PPO on 32": PPO_ON_32,
+        "stable-baselines3's SAC": PEER_SAC,
+        "DroQ, a tenth of the budget": PEER_DROQ,
+    }
+    return markdown(["Task", *sides], ([task, *(side.seeds(task) for side in sides.values())] for task in HELD_OUT))
 
 
 def model_based_ranks_table() -> str:
@@ -120,28 +110,9 @@ def model_based_ranks_table() -> str:
     sizes = 1, 8, 32
     rows = []
     for name in ("heater", "ks", "pendulum"):
-        sides = (Side("suite-model-based-ranks", MODEL_BASED.label, ranks) for ranks in sizes)
+        sides = (Side("suite-model-based-ranks", "default model-based", ranks, 0.02) for ranks in sizes)
         rows.append([name, f"{TASKS[name].steps // 50:,}", *(side.seeds(name) for side in sides)])
     return markdown(["Task", "Steps", *(format_count(ranks, "rank") for ranks in sizes)], rows)
-
-
-def _ppo_scores(task: str) -> list[float]:
-    (scores,) = (FURTHER_PPO if task in FURTHER_TASKS else PPO).scores([task])
-    return scores
-
-
-def _medians_of_all_runs() -> list[str]:
-    """Return the medians of the model-based learner and of PPO, over all continuous tasks."""
-    tasks = [name for name in TASKS | FURTHER_TASKS if name not in DISCRETE]
-    sides = MODEL_BASED.scores(tasks), map(_ppo_scores, tasks)
-    return [f"{median(chain.from_iterable(side)):.2f}" for side in sides]
-
-
-def peers_table() -> str:
-    """Tabulate DroQ and the peer's SAC side by side, on the held-out tasks."""
-    runs = [run for side in (PEER_DROQ, PEER_SAC) for run in raw_file(side.file)]
-    (table,) = score_tables([run for run in runs if run.task in HELD_OUT])
-    return table
 
 
 def best_of(*sides: Side) -> str:

@@ -1,4 +1,4 @@
-"""The tables of memory and of reliability on the page on speed."""
+"""The figures of wall time, memory and reliability on the page on speed."""
 
 from __future__ import annotations
 
@@ -17,6 +17,13 @@ def memory_table() -> str:
         for ranks, job in results.items()
     ]
     return markdown(["Ranks", "Resident", "With shared pages divided"], rows)
+
+
+def wall_time_lead(workload: str, peer: str) -> str:
+    """Return the range over the pairs of runs of a whole job's speed over a peer's."""
+    pairs = json.loads((RESULTS / "versions.json").read_text("utf-8"))[workload]["pairs"]
+    ratios = [pair["ours"]["steps_per_s"] / pair[peer]["steps_per_s"] for pair in pairs]
+    return f"{min(ratios):.1f} to {max(ratios):.1f}"
 
 
 def resume_table() -> str:

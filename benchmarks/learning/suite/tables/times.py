@@ -1,16 +1,15 @@
-"""The manual's tables of the time to a policy, from the lists `time-to-policy` and `straggler`."""
+"""The manual's table of the list `time-to-policy`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import median
 
+from gala_mpi.units import format_count
 from suite.results import Run
 from suite.tables.common import markdown, published
 
-MODEL_BASED = "gala-mpi's model-based"
-PEER = "SBX's DroQ, small"
-COLUMNS = {"Heater": "heater", "Cstr": "cstr", "Pendulum": "pendulum"}
+PLANTS = {"Water heater": "waterheater", "Gantry": "gantry", "Pendulum": "pendulum"}
+SIZES = 1, 8, 32
 
 
 def _seconds(time_s: float, *, reached: bool) -> str:
@@ -22,31 +21,21 @@ def _list_times(runs: Sequence[Run]) -> str:
     return "; ".join(_seconds(run.get("seconds"), reached=run.get("reached")) for run in runs)
 
 
-def median_time(runs: Sequence[Run]) -> str:
-    """Return the median time. It is a lower bound if the order depends on a run that was given up."""
-    faster_half = sorted(runs, key=lambda run: run.get("seconds"))[: len(runs) // 2 + 1]
-    return _seconds(faster_half[-1].get("seconds"), reached=all(run.get("reached") for run in faster_half))
+def speed_up(before: Sequence[Run], after: Sequence[Run]) -> str:
+    """Return the ratio of two median times. It is only a bound if a median depends on a run that was given up."""
+    halves = [sorted(runs, key=lambda run: run.get("seconds"))[: len(runs) // 2 + 1] for runs in (before, after)]
+    slow, fast = (half[-1].get("seconds") for half in halves)
+    is_before_known, is_after_known = (all(run.get("reached") for run in half) for half in halves)
+    if not (is_before_known or is_after_known):
+        return "unknown"
+    return f"{'' if is_before_known else 'over '}{'' if is_after_known else 'under '}{slow / fast:.1f}"
 
 
 def time_table() -> str:
-    """Tabulate the times of every learner and seed."""
-    rows = [
-        [label, *(_list_times(published("time-to-policy", label=label, task=task)) for task in COLUMNS.values())]
-        for label in (MODEL_BASED, "gala-mpi's SAC", PEER)
-    ]
-    return markdown(["Seconds", *COLUMNS], rows)
-
-
-def straggler_table() -> str:
-    """Tabulate PPO's times on Pendulum if one rank is half as fast as the others."""
+    """Tabulate the times of every seed on each number of ranks, and the speed-up of their median over one rank."""
     rows = []
-    for title, exchange in (("gossip", "gossip"), ("all-reduce", "allreduce")):
-        runs = published("straggler", exchange=exchange)
-        rows.append([title, _list_times(runs), f"{median(run.steps for run in runs):,}"])
-    return markdown(["Exchange", "Seconds, seeds 1 to 3", "Median steps"], rows)
-
-
-def straggler_race() -> list[str]:
-    """Return the cells with the median times of gossip and of all-reduce, if one rank is half as fast."""
-    gossip, allreduce = (median_time(published("straggler", exchange=name)) for name in ("gossip", "allreduce"))
-    return [f"gossip: {gossip} s", f"all-reduce: {allreduce} s"]
+    for title, task in PLANTS.items():
+        alone, *jobs = (published("time-to-policy", task=task, ranks=ranks) for ranks in SIZES)
+        cells = [f"{_list_times(runs)} (**{speed_up(alone, runs)}**)" for runs in jobs]
+        rows.append([title, _list_times(alone), *cells])
+    return markdown(["Seconds", *(format_count(ranks, "rank") for ranks in SIZES)], rows)
