@@ -69,7 +69,8 @@ class A2C(OnPolicy):
         self._lap("optimiser")
         metrics = dict(terms)
         if "active_units" in metrics:
-            metrics["dead_units"] = self._count_dead(metrics.pop("active_units"), rollout.valid.numel())
+            is_active = torch.as_tensor(metrics.pop("active_units"))
+            metrics["dead_units"] = self._count_dead(is_active, rollout.valid.numel())
         return Losses(**metrics, **step_norms)
 
     def _count_dead(self, is_active: torch.Tensor, steps: int) -> torch.Tensor:
@@ -88,7 +89,8 @@ class A2C(OnPolicy):
         def note(values: torch.Tensor, returns: torch.Tensor) -> None:
             if measure:
                 measured["explained_variance"] = explained_variance(values.detach(), returns, rollout.valid)
-                measured["active_units"] = rollout.engine.active_units()
+                if (is_active := rollout.engine.active_units()) is not None:
+                    measured["active_units"] = is_active
             lap("loss")
 
         def loss() -> tuple[torch.Tensor, Terms]:

@@ -242,13 +242,13 @@ class Tape(Engine):
         return outputs[:, :-1], outputs[:, -1]
 
     @torch.no_grad()
-    def active_units(self) -> torch.Tensor:
-        """Return whether each hidden unit and filter with ReLU was above 0 in some pass."""
+    def active_units(self) -> torch.Tensor | None:
+        """Return whether each hidden unit and filter with ReLU was above 0 in some pass, or None without ReLU."""
         layers = [layer for network in self._networks for layer in network if isinstance(layer.activation, nn.ReLU)]
         highest = self.sparse.active_filters() if self.sparse else []
         # With channels last, as they lie in memory.
         highest += [layer.outputs.movedim(1, -1).flatten(0, -2).amax(0).float() for layer in layers[len(highest) :]]
-        return torch.cat(highest) != 0 if highest else super().active_units()
+        return torch.cat(highest) != 0 if highest else None
 
     @torch.no_grad()
     def value(self, t: int, ended: torch.Tensor, observations: torch.Tensor) -> torch.Tensor:

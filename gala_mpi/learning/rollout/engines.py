@@ -130,9 +130,9 @@ class Engine(ABC):
     def last_values(self) -> torch.Tensor:
         """Values (N,) of what follows the last step."""
 
-    def active_units(self) -> torch.Tensor:
-        """Return whether each unit or filter with ReLU was above 0 in some step. It is empty if that is not known."""
-        return torch.empty(0, dtype=torch.bool)
+    def active_units(self) -> torch.Tensor | None:
+        """Return whether each unit or filter with ReLU was above 0 in some step, or None if that is not known."""
+        return None
 
     @property
     def layer_inputs(self) -> dict[torch.nn.Module, torch.Tensor]:

@@ -116,8 +116,8 @@ class Fused(Recomputation):
         return torch.from_numpy(self.kernels.values(self._policy.inputs.of(observations).numpy()))
 
     @torch.no_grad()
-    def active_units(self) -> torch.Tensor:
-        """Return whether each hidden unit with ReLU is above 0 in some step of the rollout."""
+    def active_units(self) -> torch.Tensor | None:
+        """Return whether each hidden unit with ReLU is above 0 in some step of the rollout, or None without ReLU."""
         highest = []
         for layers in self._policy.chains:
             rows = self._observations.flatten(0, 1)
@@ -125,7 +125,7 @@ class Fused(Recomputation):
                 if isinstance(activation, nn.ReLU):
                     rows = activation(linear(rows))
                     highest.append(rows.amax(0))
-        return torch.cat(highest) != 0 if highest else super().active_units()
+        return torch.cat(highest) != 0 if highest else None
 
 
 class FusedHeads(Recomputation):

@@ -117,7 +117,7 @@ def test_units_are_inactive_that_were_zero_in_all_passes() -> None:
     assert 15 <= int(dead.sum()) < len(dead) and torch.equal(tape.active_units(), ~dead)
     smooth, observations = policies()[1]
     FlatParameters(smooth)
-    assert not len(Tape(smooth, STEPS, COUNT).active_units())
+    assert Tape(smooth, STEPS, COUNT).active_units() is None
 
 
 def test_what_was_replayed_stays_when_the_tape_goes_on() -> None:
