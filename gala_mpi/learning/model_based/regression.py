@@ -139,8 +139,9 @@ def _held_out_errors(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tenso
     """Return the median error (K,) of `ridge` on rows that it was not fitted to."""
     is_held_out = torch.arange(len(inputs)) % HELD_OUT_EVERY == 0
     weight, bias = ridge(inputs[~is_held_out], targets[~is_held_out])
-    errors: torch.Tensor = targets[is_held_out] - inputs[is_held_out] @ weight.T - bias
-    return errors.abs().median(0).values
+    errors = targets[is_held_out] - inputs[is_held_out] @ weight.T - bias
+    medians: torch.Tensor = errors.abs().median(0).values
+    return medians
 
 
 Regression = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]
