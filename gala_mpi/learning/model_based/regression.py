@@ -131,7 +131,7 @@ def _waves(sensors: torch.Tensor) -> torch.Tensor:
     """Return the same random features (n, WAVES) of sensors (n, D) at each call."""
     generator = torch.Generator().manual_seed(0)
     count = sensors.shape[1]
-    directions = torch.randn(count, WAVES, generator=generator) * WAVE_FREQUENCY / count**0.5
+    directions: torch.Tensor = torch.randn(count, WAVES, generator=generator) * WAVE_FREQUENCY / count**0.5
     return (sensors @ directions + 2 * torch.pi * torch.rand(WAVES, generator=generator)).cos()
 
 
@@ -139,9 +139,7 @@ def _held_out_errors(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tenso
     """Return the median error (K,) of `ridge` on rows that it was not fitted to."""
     is_held_out = torch.arange(len(inputs)) % HELD_OUT_EVERY == 0
     weight, bias = ridge(inputs[~is_held_out], targets[~is_held_out])
-    errors = targets[is_held_out] - inputs[is_held_out] @ weight.T - bias
-    medians: torch.Tensor = errors.abs().median(0).values
-    return medians
+    return (targets[is_held_out] - inputs[is_held_out] @ weight.T - bias).abs().median(0).values
 
 
 Regression = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, torch.Tensor]]
