@@ -75,10 +75,10 @@ step() {
 
 if ((${#dry[@]})); then
     all=(2) alone=(32) grouped=(2) profiled=(1) seconds=3 sizes=(--parameters 1000 --rounds 5) ranks=2
-    learns=(--env CartPole-v1 --device cpu) learning_s=3 stand_in=(tests/support/programs/on_device.py)
+    learns=(--env CartPole-v1 --device cpu) learning_s=600 budget=4096 stand_in=(tests/support/programs/on_device.py)
 else
     all=(16 8 4 2 1) alone=(256 128 64 32) grouped=(16 1) profiled=(1 8) seconds=7 sizes=() ranks=32
-    learns=(--env ALE/Pong-v5 --simulators 16 --device cuda) stand_in=()
+    learns=(--env ALE/Pong-v5 --simulators 16 --device cuda) budget=1_000_000_000 stand_in=()
 fi
 run=$(mktemp -d)
 trap 'rm -rf "$run"' EXIT
@@ -110,7 +110,7 @@ noting=$!
 # Ranks take a while to start and to end.
 : "${learning_s:=$((end - SECONDS - 45))}"
 step learning 65 $((learning_s + 45)) "$mpirun" -n "$ranks" "$python" -m gala_mpi "${learns[@]}" \
-    --time-limit-s "$learning_s" --delivery "$delivery" --total-steps 1_000_000_000 --out "$run/run"
+    --time-limit-s "$learning_s" --delivery "$delivery" --total-steps "$budget" --out "$run/run"
 kill "$noting" 2> /dev/null
 [[ ! -d $run/run ]] || note || failed+=(learning.json)
 echo "results in $out${failed[*]:+; failed or cut short: ${failed[*]}}"

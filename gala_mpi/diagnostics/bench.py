@@ -89,7 +89,7 @@ def run(options: BenchOptions, comm: Intracomm, watch: Deadline) -> int:
     # Not at the top: that import starts MPI.
     from gala_mpi.mpi.window import library_version, node_leaders
 
-    watch.doing = "checking the options"
+    watch.note_mpi_started()
     if is_stray(comm):
         return EXIT_CONFIG
     if (path := options.json) not in (None, STANDARD_OUTPUT):

@@ -83,7 +83,17 @@ class Deadline:
         # The traceback is rank 0's word when its watch cannot speak; the others need none.
         where = Path(os.devnull).open("w") if rank else output.stderr()  # noqa: SIM115 - open to the process's end
         faulthandler.dump_traceback_later(deadline_s + LAST_RESORT_S, exit=True, file=where)
-        threading.Thread(target=self._watch, daemon=True).start()
+        self._thread = threading.Thread(target=self._watch, daemon=True)
+        self._thread.start()
+
+    def note_mpi_started(self) -> None:
+        """Go on to the command's options. If the deadline has passed meanwhile, wait for the watch to end the process.
+
+        Without any time left, the command would take each answer that is still under way for a fault.
+        """
+        self.doing = "checking the options"
+        if not self.left_s():
+            self._thread.join(LAST_RESORT_S)
 
     def left_s(self) -> float:
         """Return seconds to the deadline."""

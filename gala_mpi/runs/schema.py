@@ -100,9 +100,7 @@ _OF_ALGORITHM = (
     Column("explained_variance", "<f4", "1", "1 - var(returns - values) / var(returns), over the valid rows"),
     Column("policy_divergence", "<f4", "nat", "PPO: divergence from the rollout's policy, mean over the steps"),
     Column("clip_fraction", "<f4", "1", "PPO: share of rows whose probability has moved beyond the clip range"),
-    Column(
-        "dead_units", "<f4", "1", "share of units and filters with ReLU that were 0 in the last 1,000 recorded steps"
-    ),
+    Column("dead_units", "<f4", "1", "share of hidden units and filters with ReLU at 0 in 1,000 recorded steps"),
 )
 LEARNED = tuple(column.name for column in _OF_ALGORITHM)
 """The columns of `updates` that an algorithm may fill."""

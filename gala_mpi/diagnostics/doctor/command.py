@@ -68,7 +68,7 @@ def start_watch(deadline_s: float) -> Deadline:
 def run(options: DoctorOptions, comm: Intracomm, watch: Deadline) -> int:
     """Examine the job, report on rank 0, and return the exit code, which is the same on all ranks. Collective."""
     # First of all: a watch that has expired counts its grace from here, where MPI's start has left the ranks in step.
-    watch.doing = "checking the options"
+    watch.note_mpi_started()
     if is_stray(comm):
         return EXIT_ERROR
     peers = Messenger(comm, watch)
