@@ -30,9 +30,9 @@ from gala_mpi.train.result import TrainResult
 from gala_mpi.train.trainer import Trainer
 
 # The model gets this share of the budget and these steps in any case. SAC needs what is left after the last share.
-FIRST_SHARE = 1 / 3
-LEAST_STEPS = 600
-LAST_SHARE = 2 / 3
+FIRST_SHARE = 0.2
+LEAST_STEPS = 400
+LAST_SHARE = 0.5
 # Of the rewards that the model predicts for unseen steps, in standard deviations of the rewards.
 LARGE_REWARD_ERROR = 0.5
 # A model still improves if twice the steps leave less than this share of its sensors' error.

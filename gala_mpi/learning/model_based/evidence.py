@@ -29,6 +29,8 @@ TESTED_STARTS = 64
 LARGEST_ERROR = 3.0
 # Sensors that stand still count as moving by this, in units of their usual change.
 LEAST_MOVEMENT = 0.01
+# An error in the sensors explains one of this many times its size in the rewards.
+EXPLAINED_ERROR = 2.0
 # The columns of `Evidence.sums`: the weight of all tests so far, and what is summed with it.
 WEIGHT, SENSOR_ERROR, REWARD_ERROR, PREDICTED_REWARD, UNSEEN_REWARD = range(5)
 
@@ -55,6 +57,11 @@ class Evidence:
     def doubt(self) -> float:
         """The error of imagined rewards, in their deviations. It is 1 before the first test."""
         return float(self.sums[REWARD_ERROR] + 1 - self.sums[WEIGHT])
+
+    @property
+    def blindness(self) -> float:
+        """The error of imagined rewards that the sensors' error does not explain, because they miss its cause."""
+        return max(self.doubt - EXPLAINED_ERROR * self._mean(SENSOR_ERROR, untested=1.0), 0.0)
 
     @property
     def horizon(self) -> int:

@@ -59,9 +59,9 @@ class ModelHeuristics:
     """The squared action costs this many times the error of imagined rewards on unseen steps. Off: 0."""
     roughness: float = 1.0
     """The same for the action's squared move. Off: 0."""
-    distrust: float = 4.0
-    """The squared action also costs this many times that error's fourth power. So a model that is little better than
-    a guess keeps the actions near the middle of their range, and a good one does not hold them back. Off: 0."""
+    distrust: float = 6.0
+    """The squared action also costs this many times the part of that error which the sensors' error does not explain.
+    Where the sensors miss what the reward depends on, a policy cannot see the harm of its actions. Off: 0."""
     patience: float = 0.25
     """With margins, the squared move also costs this for each period of dead time. Such a plant cannot follow quick
     moves, which only pass noise on to the actuator. Off: 0."""

@@ -269,7 +269,7 @@ class Imagination:
             lowest=lowest,
             highest=highest,
             gamma=gamma,
-            effort=HEURISTICS.effort * evidence.doubt + HEURISTICS.distrust * evidence.doubt**4,
+            effort=HEURISTICS.effort * evidence.doubt + HEURISTICS.distrust * evidence.blindness,
             roughness=HEURISTICS.roughness * evidence.doubt + HEURISTICS.patience * margins * dead_time,
             straying=HEURISTICS.straying,
             peril=HEURISTICS.peril * _peril(experience, sensors, self._reward, gamma),

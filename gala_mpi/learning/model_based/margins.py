@@ -31,6 +31,9 @@ LARGEST_GAIN = 1.5
 NOISE_IN_CHANGES = 4.0
 # A dead time ends with the lag at which this share of the squared coefficients of all lags is reached.
 ONSET = 0.1
+# Or sooner, once a full action has moved the sensors by their usual change. Later lags may be far larger only because
+# they cancel the terms of past changes.
+CLEAR_EFFECT = 1.0
 
 
 def dead_times(plant: Dynamics) -> Array:
@@ -40,7 +43,7 @@ def dead_times(plant: Dynamics) -> Array:
     """
     squares = np.square(plant.weight.numpy()[:, _lag_columns(plant)])
     reached = np.concatenate([squares.sum(0, keepdims=True), squares]).cumsum(1)
-    periods: Array = (reached < ONSET * reached[:, -1:]).sum(1)
+    periods: Array = (reached < np.minimum(ONSET * reached[:, -1:], CLEAR_EFFECT**2)).sum(1)
     return periods
 
 

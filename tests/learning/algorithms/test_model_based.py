@@ -23,7 +23,7 @@ from model_based_learners import (
 from gala_mpi.control.history import HistoryLayout
 from gala_mpi.errors import ConfigError
 from gala_mpi.learning.algorithm import Saved
-from gala_mpi.learning.model_based.evidence import REWARD_ERROR, WEIGHT, Evidence
+from gala_mpi.learning.model_based.evidence import REWARD_ERROR, SENSOR_ERROR, WEIGHT, Evidence
 from gala_mpi.learning.model_based.experience import Experience, Units
 from gala_mpi.learning.model_based.learner import Imagination
 from gala_mpi.learning.model_based.losses import ModelAutograd
@@ -82,12 +82,12 @@ def test_past_changes_enter_the_linear_fit_only_if_the_sensors_miss_something(sh
     assert weight[1, 2:4].sum() > 0.8
 
 
-def test_a_model_that_only_guesses_makes_actions_far_dearer_than_a_fair_one():
-    fit = fitted(single_steps(100, drift, tracking))
-    fair = Evidence()
-    fair.sums[[WEIGHT, REWARD_ERROR]] = 1, 0.2
-    efforts = [Imagination(fit, evidence, 0.99)._objective.effort for evidence in (fair, Evidence())]
-    assert efforts == pytest.approx([0.2, 5], abs=0.01)
+@pytest.mark.parametrize(("sensor_error", "effort"), [(1.2, 1), (0.5, 1), (0.25, 4)])
+def test_actions_are_far_dearer_if_the_model_predicts_the_sensors_but_not_the_rewards(sensor_error, effort):
+    evidence = Evidence()
+    evidence.sums[[WEIGHT, SENSOR_ERROR, REWARD_ERROR]] = 1, sensor_error, 1
+    imagination = Imagination(fitted(single_steps(100, drift, tracking)), evidence, 0.99)
+    assert imagination._objective.effort == pytest.approx(effort)
 
 
 def test_the_cost_of_a_tracking_error_is_found_and_holds_beyond_the_data():

@@ -11,7 +11,7 @@ from gala_mpi.errors import ConfigError
 from gala_mpi.learning.model_based.evidence import Evidence
 from gala_mpi.learning.model_based.learner import Imagination
 from gala_mpi.learning.model_based.losses import ROWS
-from gala_mpi.learning.model_based.margins import Margins
+from gala_mpi.learning.model_based.margins import Margins, dead_times
 from gala_mpi.train.configure import resolve
 
 LAYOUT = HistoryLayout(3, 2, 2, 4)
@@ -71,6 +71,14 @@ def test_a_plant_without_dead_time_has_margins_only_under_disturb_or_with_a_trac
     assert Imagination(fit, Evidence(), 0.99, margins=1.0, disturbs=True)._margins.noise.any()
     assert Imagination(fit, Evidence(), 0.99, margins=1.0, tracks=True)._margins.noise.any()
     assert Imagination(fit, Evidence(), 0.99, margins=0.0, tracks=True)._margins is None
+
+
+@pytest.mark.parametrize(("first_effect", "periods"), [(0.5, 1), (5, 0)])
+def test_an_action_that_clearly_acts_at_once_has_no_dead_time_however_large_its_later_lags(first_effect, periods):
+    plant = Random(0, LAYOUT, [8]).plant()
+    plant.weight.zero_()
+    plant.weight[0, LAYOUT.size], plant.weight[0, LAYOUT.action_columns.start] = first_effect, -20
+    assert dead_times(plant)[0, 0] == periods
 
 
 @pytest.mark.parametrize(("size", "lead", "delay"), [(1, 0.6, 0.6), (2, 1, 1.2)])

@@ -69,7 +69,7 @@ ABLATIONS = [
     ),
     Ablation(
         "distrust",
-        "A model that only guesses must not lead to a policy below no control. That caution costs score on ks.",
+        "Where the sensors miss what the reward depends on, bold actions must not lead below no control.",
         "ks film",
         constants={f"{HEURISTICS}.distrust": 0.0},
         given=FIXED_RATIO,
