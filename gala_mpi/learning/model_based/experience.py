@@ -33,7 +33,7 @@ class ModelHeuristics:
     """Least squares are repeated so often with clipped residuals, so that jumps of a set point bend no fit. Off: 0."""
     relative_errors: float = 1.0
     """The reward's errors count in this power of a step's cost, so that a wild start hides no fine control. Off: 0."""
-    whole_state_error: float = 0.6
+    whole_state_error: float = 0.45
     """The linear fit drops past changes if a smooth function of the sensors has under this share of its error, since
     it would only extrapolate a nonlinear plant's last motion. Off: 0."""
     fitted_steps: int = 6
