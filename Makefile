@@ -2,6 +2,7 @@
 # make test      tests every subsystem, with real ranks on MPICH; needs no root and no system package
 # make test-rest the other tests: Open MPI, Slurm, virtual hosts, the browser, trackers, long ones (tests/support/tiers.py)
 # make test-all  both
+# make test-brief the part of test-rest that CI has time for: no slow test, and one case of each that starts ranks
 # make setup     sets up .venv and .venv-openmpi, and runs nothing
 # make quick     ruff, mypy and the tests T: make quick T="tests/test_docs.py"
 # make check     before a commit: ruff, mypy, the quick tests without ranks, and one job of each kind
@@ -25,7 +26,7 @@ RANKS ?= 4
 DEMO_SECONDS ?= 45
 # More than there are cores: many tests wait for Slurm, or for ranks that are slow, silent or gone (tests/support/lanes.py).
 WORKERS = 4
-test-rest test-all: WORKERS = 8
+test-rest test-brief test-all: WORKERS = 8
 PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
@@ -45,7 +46,7 @@ COMPILE := -W ignore -m compileall -qq -j 0 -x '/tests/' $(VENV)/lib || true
 PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS) --durations=20
 SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/* src/*/*)
 
-.PHONY: demo setup style quick check test test-rest test-all levels mpis lint dist sanitize compilers docs docs-serve clean
+.PHONY: demo setup style quick check test test-rest test-brief test-all levels mpis lint dist sanitize compilers docs docs-serve clean
 
 demo: $(VENV)/.demo
 	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" CUDA_VISIBLE_DEVICES= && \
@@ -66,6 +67,9 @@ test: $(VENV)/.dev
 
 test-rest: setup
 	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST) -m "not level and extended"
+
+test-brief: setup
+	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST) -m "not level and extended and not slow and not further_case"
 
 test-all: setup
 	GALA_MPI_REQUIRE_BOTH=1 GALA_MPI_SECOND_ENV=$(SECOND) $(PYTEST)

@@ -43,7 +43,7 @@ from harness.launch import (
 )
 from hypothesis import HealthCheck, settings
 from lanes import in_lanes
-from tiers import mark_extended
+from tiers import mark_extended, mark_further_cases
 
 # Test modules take these from here.
 __all__ = ["ROOT", "SECOND_ENV", "clean_environment", "rank_process"]
@@ -181,6 +181,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
         if STARTS_RANKS.intersection(getattr(item, "fixturenames", ())):
             item.add_marker("job")
     mark_extended(items)
+    mark_further_cases(items)
     yield
     items[:] = in_lanes(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
     if torch := sys.modules.get("torch"):

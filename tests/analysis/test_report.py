@@ -260,6 +260,7 @@ EMPTY = """() => [...document.querySelectorAll("figure")].filter((figure) => {
 }).map((figure) => figure.dataset.spec)"""
 
 
+@pytest.mark.slow
 def test_the_page_is_whole_at_any_width(tmp_path: Path, browser_page: Page) -> None:
     """Of two runs, one with hostile names: no word on the console, no request, all figures drawn, nothing too wide."""
     hostile = "</script><script>console.error('run')</script>"

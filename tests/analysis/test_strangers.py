@@ -218,6 +218,7 @@ def test_a_conversion_is_not_written_through_a_link(tmp_path):
 LOADERS = [fuzz.try_checkpoint, fuzz.try_facts, fuzz.try_config, fuzz.try_restore, fuzz.try_folder]
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("loader", LOADERS)
 def test_damaged_inputs_are_read_or_refused(loader: object, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,6 +228,7 @@ def test_damaged_inputs_are_read_or_refused(loader: object, monkeypatch: pytest.
     assert set(found) <= {"read", "refused"} and found.count("refused") > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_damaged_metrics_are_read_or_refused(tmp_path: Path) -> None:
     found = fuzz.try_files(1, fuzz.whole_file(tmp_path), str(tmp_path))

@@ -153,6 +153,7 @@ def test_a_level_is_reached_by_a_hundred_episodes_and_not_by_the_first():
     assert with_episodes(replace(run, procedure=Procedure(level=11)), episodes, {}).measures == {}
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.job
 def test_the_defaults_learn_an_integrator_a_design_and_a_swing_up(tmp_path):
@@ -164,6 +165,7 @@ def test_the_defaults_learn_an_integrator_a_design_and_a_swing_up(tmp_path):
     assert all(scores[task] > bound for task, bound in bounds.items()), scores
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.job
 def test_the_command_makes_only_the_missing_runs(tmp_path):
@@ -177,6 +179,7 @@ def test_the_command_makes_only_the_missing_runs(tmp_path):
     assert all(run.steps >= 900 and run.processor_s > 0 and run.mean_return < 0 for run in runs)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.job
 def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_claimed_run(tmp_path):
@@ -220,6 +223,7 @@ def test_the_steps_of_a_game_can_be_slowed(tmp_path):
     assert run.steps == 100 and run.get("seconds") > 1
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.job
 def test_a_game_that_was_stopped_resumes_and_gets_one_result(tmp_path):

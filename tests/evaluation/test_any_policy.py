@@ -59,6 +59,7 @@ def evaluate(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     return evaluated
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_the_way_of_gradients_and_a_setting_without_effect_are_told(runs: Path) -> None:
     said = (runs / "said.txt").read_text()

@@ -151,6 +151,7 @@ def test_bad_options_are_refused(args):
         command.check(parse_options("check", args), Patient())
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "args",

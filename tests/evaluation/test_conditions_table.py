@@ -68,6 +68,7 @@ def test_a_condition_that_fails_is_the_worst_and_one_with_other_spaces_is_refuse
         evaluate(*QUICK, "--unseen-condition", "narrow:high=5")
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.job
 def test_a_run_trains_in_its_conditions_and_is_judged_in_all(evaluate, run):

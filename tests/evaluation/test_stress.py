@@ -144,6 +144,7 @@ def test_ranks_share_the_conditions_and_find_the_same(evaluate, one_mpi):
     assert conditions(done.stdout) == alone
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_the_report_shows_a_runs_test_until_it_is_outdated_or_damaged(evaluate, once, tmp_path):
     run = shutil.copytree(learned_run(once), tmp_path / "run")

@@ -29,6 +29,7 @@ def test_the_page_shows_lines_of_the_examples_task_file():
     assert is_part(tomllib.loads(shown), tomllib.loads((ROOT / "examples/cylinder/task.toml").read_text()))
 
 
+@pytest.mark.slow
 @both_builds
 def test_the_page_leads_from_a_case_to_a_solver_that_controls_itself(openfoam, one_mpi, once, tmp_path):
     assert COMMANDS[:3] == ["cp -r examples/cylinder/. cylinder", "cd cylinder", "./Allrun"]
@@ -62,6 +63,7 @@ def test_the_page_leads_from_a_case_to_a_solver_that_controls_itself(openfoam, o
         np.testing.assert_allclose(3.2 - drag - 0.2 * abs(lift), coupled_rewards(folder), atol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_on_a_finer_mesh(openfoam, one_mpi, once, tmp_path):
     """As on the page, but each mesh is one step coarser."""
     folder = openfoam.cylinder(once, tmp_path)

@@ -29,6 +29,7 @@ def accuracies(once: Once, mpi: Mpi) -> dict[str, list[float]]:
     return {exchange: [float(value) for value in values.split()] for exchange, values in said}
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_gossip_is_as_accurate_as_all_reduce_on_every_rank(mpi: Mpi, once: Once) -> None:
     found = accuracies(once, mpi)

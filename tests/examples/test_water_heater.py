@@ -22,6 +22,7 @@ def test_the_page_shows_the_examples_task_file():
     assert tomllib.loads(shown) == tomllib.loads((ROOT / "examples/water_heater/task.toml").read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_the_page_leads_from_a_modelica_model_to_a_controller(one_mpi, tmp_path):
     if not shutil.which("omc"):

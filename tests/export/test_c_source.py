@@ -92,6 +92,7 @@ def test_what_is_refused(tmp_path):
         run_export([str(tmp_path), "--prefix", "a();"])
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_a_solver_runs_alone(mpich, once, tmp_path):
     options = (

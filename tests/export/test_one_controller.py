@@ -305,6 +305,7 @@ def test_a_passed_state_leaves_no_state_inside(runs):
     assert (policy.predict(observation, None)[0] == first).all() and first[0] != second[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_export_makes_its_folder_and_replaces_only_its_own_files(runs, name, tmp_path):
     out = tmp_path / name

@@ -56,6 +56,7 @@ def test_an_extra_works_alone(extra, one_mpi, once, tmp_path, monkeypatch):
     use(tmp_path, install(tmp_path, one_mpi, extra), 1, extra, str(once("run for extras", train) / "run"))
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_an_mpi_library_alone_trains(mpi, tmp_path):
     use(tmp_path, install(tmp_path, mpi), 2, mpi.name, os.devnull)

@@ -84,12 +84,14 @@ def test_a_transfer_stops_while_its_receiver_is_cut_off_and_then_goes_on(cluster
     assert cluster.received_bytes(node1) > 5 * MESSAGE_BYTES
 
 
+@pytest.mark.slow
 @round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
 def test_the_mailbox_keeps_its_promises_across_hosts(cluster: Cluster, mpi: Mpi, delivery: str, tmp_path: Path) -> None:
     stress(cluster, cluster.mpi(mpi), delivery, tmp_path)
 
 
+@pytest.mark.slow
 @round_trips
 @pytest.mark.parametrize("delivery", ["inline", "background"])
 def test_the_mailbox_keeps_its_promises_over_ucx(

@@ -32,6 +32,7 @@ def output_of_all_sizes(once: Once, mpi: Mpi) -> str:
     return (once(f"library-{mpi.name}", make) / "output").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @round_trips
 @pytest.mark.parametrize("size", SIZES)

@@ -45,6 +45,7 @@ def test_the_doctor_fails_an_exchange_that_stalls(mpich, program, tmp_path):
         assert (found["check"], found["values"]["starved"]) == ("links.exchange", [[1, 0]])
 
 
+@pytest.mark.slow
 def test_a_rank_with_a_stuck_thread_says_so_and_blames_no_other(mpich, tmp_path):
     args = ("--preset", "cartpole", "--neighbour-timeout-s", "2", "--max-staleness", "0")
     done = mpich.run(

@@ -92,6 +92,7 @@ def forked_by(mpi: Mpi) -> dict[str, str]:
     return {**dict(mpi.environment), "GALA_MPI_ENV": str(forks(mpi.python).environment)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_a_template_from_an_installed_wheel_trains_over_two_nodes(
     site: SlurmSite, launcher: str, once: Once, monkeypatch: pytest.MonkeyPatch

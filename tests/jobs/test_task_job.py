@@ -18,6 +18,7 @@ def test_a_job_on_an_fmu_queues_itself_and_continues(one_mpi, tmp_path):
     assert not list(tmp_path.rglob("fmu-unpacked-*"))
 
 
+@pytest.mark.slow
 def test_a_job_on_an_openfoam_case_queues_itself_and_continues(openfoam, one_mpi, once, tmp_path):
     task = openfoam.cylinder(once, tmp_path) / "task.toml"
     interrupt_and_continue(one_mpi, tmp_path, "--env", str(task), "--batch-steps", "16")

@@ -71,6 +71,7 @@ def task(tmp_path, monkeypatch):
     write_task(Path(), **TASK)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_every_algorithm_trains_resumes_and_evaluates_over_a_base_controller(one_mpi, tmp_path):
     Path("pump.py").write_text("def steady(observation):\n    return 3.0\n")

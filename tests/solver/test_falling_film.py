@@ -37,6 +37,7 @@ def episode(env, seed, action):
     return steps
 
 
+@pytest.mark.slow
 def test_the_uncontrolled_cost_is_that_of_the_authors_solver(film):
     returns = []
     for flow in "123":
@@ -72,6 +73,7 @@ def test_agents_divide_the_sensors_and_the_cost_of_the_same_film(film):
             assert np.mean(result.rewards) == pytest.approx(reward) and len(set(result.rewards)) == 5
 
 
+@pytest.mark.slow
 def test_the_page_leads_from_the_source_to_a_solver_that_runs_alone(one_mpi, tmp_path):
     require_fortran()
     (tmp_path / "examples").symlink_to(ROOT / "examples")

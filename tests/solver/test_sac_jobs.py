@@ -74,6 +74,7 @@ def scalars(path):
         return {row["name"].decode(): row["value"] for row in file["scalars"][:]}
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     done = one_mpi.run(
@@ -103,6 +104,7 @@ def test_the_defaults_swing_up_within_the_first_episodes(one_mpi, tmp_path):
     assert -16.3 < rewards["reward per step"] < 0 and "disk space needed" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
     done = one_mpi.run(1, "-c", REUSING, cwd=tmp_path, env=PATH)
@@ -117,6 +119,7 @@ def test_earlier_data_and_other_kinds_of_environment(one_mpi, tmp_path):
     assert policy.predict(policy.observation_space.sample())[0] in policy.action_space
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_what_was_paid_since_a_checkpoint_is_learned_whatever_interrupts_it(one_mpi, tmp_path):
     done = one_mpi.run(2, "-m", "mpi4py", "-c", RECOVERING, cwd=tmp_path, env=PATH)

@@ -94,12 +94,14 @@ def first_run(mpi, solver, once):
     return folder / "run", *json.loads((folder / "returns.json").read_text())
 
 
+@pytest.mark.slow
 def test_a_policy_beats_the_uncontrolled_system_alike_in_both_forms(mpi, solver, once):
     run, controlled, uncontrolled = first_run(mpi, solver, once)
     assert -135 < uncontrolled < -105 and controlled > 0.75 * uncontrolled
     assert mean_return(mpi, run, solver("mpi")) == pytest.approx(controlled)
 
 
+@pytest.mark.slow
 def test_the_defaults_beat_it_in_the_mean_of_three_seeds(one_mpi, once, tmp_path):
     solver = launcher(one_mpi, once)
     _, controlled, uncontrolled = first_run(one_mpi, solver, once)

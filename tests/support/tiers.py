@@ -6,6 +6,9 @@
 That allows about 200 CPU seconds in tests. A costly test stays only if its subsystem needs it there. Move all tests
 that share a run through `once`, or the next one pays for it. To move only some cases, mark them `extended`. If cores
 were idle, start long tests earlier in lanes.py, or raise WORKERS in the Makefile.
+
+CI has time for only a part of the rest, `make test-brief`. That leaves out the tests marked `slow`, and those marked
+`further_case` here. It too has a budget: about 2,200 CPU seconds in tests.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ NEEDY = (
 )
 # Of a parametrised test that starts ranks, `make test` runs so many cases.
 CASES_WITH_RANKS = 1
+# What these test depends on the MPI library, so `make test-brief` runs a case on each.
+CLOSE_TO_MPI = ("tests/gossip/", "tests/mpi/")
 
 
 def mark_extended(items: Iterable[pytest.Item]) -> None:
@@ -45,11 +50,25 @@ def mark_extended(items: Iterable[pytest.Item]) -> None:
             item.add_marker("extended")
 
 
+def mark_further_cases(items: Iterable[pytest.Item]) -> None:
+    """Mark all cases but the first of each test that has the mark `job`."""
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("job"):
+            test = item.nodeid.partition("[")[0], _among(item, CLOSE_TO_MPI) and _is_on_second_mpi(item)
+            if test in seen:
+                item.add_marker("further_case")
+            seen.add(test)
+
+
 def _is_needy(item: pytest.Item) -> bool:
-    second_mpi = hasattr(item, "callspec") and item.callspec.params.get("mpi") == "openmpi"
-    if item.get_closest_marker("gpu"):
+    if item.get_closest_marker("gpu") or _is_on_second_mpi(item):
         return True
-    return second_mpi or _among(item, NEEDY) or not NEEDY_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+    return _among(item, NEEDY) or not NEEDY_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+def _is_on_second_mpi(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and item.callspec.params.get("mpi") == "openmpi"
 
 
 def _among(item: pytest.Item, parts: Iterable[str]) -> bool:

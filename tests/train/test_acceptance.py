@@ -117,6 +117,7 @@ def accept():
         train("refused", baseline="7")
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_the_ranks_test_the_policy_within_the_share_and_the_run_keeps_the_better_one(one_mpi, tmp_path):
     shutil.copy(__file__, tmp_path)

@@ -195,6 +195,7 @@ def hand_over():
     gala_mpi.train("CartPole-v1", algorithm="auto", total_steps=128, acceptance_share=0, out="discrete")
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_sac_goes_on_from_a_failing_model_on_all_ranks_and_the_run_stays_usable(one_mpi, tmp_path):
     program = f"import sys; sys.path.append({str(Path(__file__).parent)!r}); import test_auto; test_auto.hand_over()"

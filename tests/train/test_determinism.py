@@ -53,6 +53,7 @@ def test_a_run_of_one_rank_is_the_same_to_the_bit_each_time(
     check_same(tmp_path, "alone", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_a_run_in_step_is_the_same_to_the_bit_each_time(mpi: Mpi, once: Once) -> None:
     check_same(runs_of_3(once, mpi), "in step", 3)

@@ -15,6 +15,7 @@ SHORT = ("--preset", "cartpole", "--simulators", "4", "--total-steps", "600", "-
 SHORT += ("--budget", "per-rank")
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_box2d_mujoco_and_minatar_are_trained(one_mpi: Mpi, tmp_path: Path) -> None:
     runs = {

@@ -193,6 +193,7 @@ def test_a_simulator_that_hangs_ends_its_rank_with_its_stack(one_mpi: Mpi, tmp_p
     updates(tmp_path / "run", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_a_simulator_that_hangs_does_not_hold_others_up(mpi: Mpi, tmp_path: Path) -> None:
     """It counts as lost, and the others finish the budget."""

@@ -89,6 +89,7 @@ def test_a_rank_steps_on_the_gradients_of_another_but_not_on_a_bad_one(one_mpi, 
     assert norms[0] > 0 and norms[1:] == [0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_a2c_on_minatar_relays_unless_a_topology_is_named(one_mpi, tmp_path):
     """Rank 0 has no gradient of its own."""

@@ -183,6 +183,7 @@ def test_a_signal_after_the_last_update_stops_nothing(one_mpi: Mpi, tmp_path: Pa
     assert read_status(run).state == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_another_number_of_ranks_goes_on(one_mpi: Mpi, run: Path) -> None:
     totals = []

@@ -12,6 +12,7 @@ from gala_mpi.train.progress import ProgressLine, SpeedEstimate
 PROGRAM = str(SUPPORT / "programs" / "chains.py")
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "checks"),

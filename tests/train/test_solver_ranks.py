@@ -52,6 +52,7 @@ def test_what_cannot_be_shared_is_refused(env: str, shared: int, allowed: str) -
         check(TrainConfig(environment=EnvironmentConfig(env=env, ranks_per_simulator=shared)), 6)
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_all_ranks_of_a_solver_make_the_same_calls(one_mpi: Mpi, tmp_path: Path) -> None:
     """The environment itself compares what they are given. The run goes on with other groups."""

@@ -65,6 +65,7 @@ def steps_by_each_command(run):
     return {read_status(run).steps, observer.Observer(run).look(math.inf).steps, int(line.split()[1])}
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("exchange", ["gossip", "allreduce"])
 def test_all_figures_agree_over_two_kills_and_another_number_of_ranks(exchange, mpich, tmp_path):

@@ -86,6 +86,7 @@ def result_of(run):
     return json.loads(min(run.parent.glob(f"{run.name}.*.json")).read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_all_agree_on_an_unbiased_mean(runs):
     result, found = result_of(runs / "wins"), findings.find(read_run(runs / "wins"), "")

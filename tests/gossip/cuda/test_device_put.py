@@ -29,6 +29,7 @@ def test_after_a_probe_messages_go_from_the_device_whole(cluster: Cluster, mpi: 
     assert done.returncode == 0 and told(done)["mixed"] > 30, done.stderr
 
 
+@pytest.mark.slow
 def test_gossip_keeps_its_promises_so_and_the_doctor_tells_the_way(
     cluster: Cluster, one_mpi: Mpi, tmp_path: Path
 ) -> None:

@@ -297,6 +297,7 @@ def test_a_rank_that_is_stopped_for_good_does_not_hold_those_on_other_hosts(
         assert_survived(finish(process, 90), tmp_path / "run", 3, {victim})
 
 
+@pytest.mark.slow
 def test_survivors_of_one_hosts_ranks_finish(cluster: Cluster, mpich: Mpi, tmp_path: Path) -> None:
     mpi, folder = on_cluster(cluster, mpich, 2), tmp_path / "run"
     hierarchy = ("--topology", "hierarchical")

@@ -60,6 +60,7 @@ def test_every_message_that_its_sender_stores_itself_is_whole_in_order_and_the_n
     assert totals["streamed"] > totals["posted"] / 10
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("size", OVER_TCP)
 def test_every_message_over_tcp_is_whole_in_order_and_the_newest(mpich: Mpi, size: int) -> None:

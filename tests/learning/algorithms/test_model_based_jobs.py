@@ -29,6 +29,7 @@ gala_mpi.train("valves:Crew", exchange="allreduce", out="crew", **short)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.extended
 def test_it_learns_from_its_own_and_earlier_steps_and_beside_a_controller(one_mpi, tmp_path):
     done = one_mpi.run(2, "-c", PROGRAM, cwd=tmp_path, env={"PYTHONPATH": str(SUPPORT)})

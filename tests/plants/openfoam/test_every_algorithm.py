@@ -23,11 +23,13 @@ for algorithm in ALGORITHMS:
 """
 
 
+@pytest.mark.slow
 def test_every_algorithm_trains_resumes_and_evaluates_on_a_case(openfoam, one_mpi, once, tmp_path):
     done = one_mpi.run(1, "-c", PROGRAM, cwd=openfoam.cylinder(once, tmp_path), timeout_s=300)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_run_whose_episodes_all_diverge_needs_no_restart(openfoam, one_mpi, once, tmp_path):
     task = openfoam.cylinder(once, tmp_path) / "task.toml"
     task.write_text(task.read_text().replace("[-0.4, 0.4]", "[-1e5, 1e5]").replace("fail_when", "# fail_when"))

@@ -91,6 +91,7 @@ def test_a_wall_whose_rotation_would_not_be_followed_is_refused(cavity, rotor, s
         cavity.task(section=f"{section}\nsnapshots = 0")
 
 
+@pytest.mark.slow
 @both_builds
 def test_a_decomposed_copy_with_collated_files_is_the_case(cavity):
     cavity.solve()

@@ -98,6 +98,7 @@ def test_a_turbulent_junction_follows_its_back_pressure(openfoam, once, tmp_path
     assert [signal.unit for signal in task.signals.actions] == ["m2/s2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("openfoam", ["conda-forge"], indirect=True)
 def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, once, one_mpi, tmp_path):
     spun_up(openfoam, once, tmp_path, "junction")
@@ -121,6 +122,7 @@ def test_heated_cells_follow_their_heaters(openfoam, once, tmp_path):
     assert warm_right == pytest.approx(warm_left[::-1], abs=0.01)
 
 
+@pytest.mark.slow
 def test_heated_cells_train_under_sac_with_a_base_controller_and_resume(openfoam, once, one_mpi, tmp_path):
     spun_up(openfoam, once, tmp_path, "cells")
     (tmp_path / "steady.py").write_text("def heat(observation):\n    return [301, 301]\n")
