@@ -23,7 +23,7 @@ def wall_time_lead(workload: str, peer: str) -> str:
     """Return the range over the pairs of runs of a whole job's speed over a peer's."""
     pairs = json.loads((RESULTS / "versions.json").read_text("utf-8"))[workload]["pairs"]
     ratios = [pair["ours"]["steps_per_s"] / pair[peer]["steps_per_s"] for pair in pairs]
-    return f"{min(ratios):.1f} to {max(ratios):.1f}"
+    return f"{min(ratios):.2f} to {max(ratios):.2f}"
 
 
 def resume_table() -> str:
