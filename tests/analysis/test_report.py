@@ -445,3 +445,9 @@ def test_a_run_that_has_just_begun_has_a_page(tmp_path: Path) -> None:
     done = analyse("report", tmp_path / "run")
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("Too early to tell") == 4 and (tmp_path / "run" / "report.html").is_file()
+
+
+def test_a_group_counts_its_runs_without_an_episode(found):
+    run = replace(found("two"), group="gossip")
+    series = figures([run, replace(run, curve=run.curve[:0])])["learning-steps"]["series"]
+    assert [one["name"] for one in series] == ["gossip: 1 to 2 runs"]

@@ -132,17 +132,15 @@ def of_groups(all_findings: Sequence[Findings], along: str, unit: float) -> list
     """Make a line for each group, the mean of its runs, within a band from the least of them to the greatest."""
     series = []
     for group in dict.fromkeys(findings.group for findings in all_findings if findings.group):
-        members = [
-            number for number, findings in enumerate(all_findings) if findings.group == group and len(findings.curve)
-        ]
-        if members:
+        in_group = [number for number, findings in enumerate(all_findings) if findings.group == group]
+        if members := [number for number in in_group if len(all_findings[number].curve)]:
             data = band([(all_findings[number].run, all_findings[number].curve) for number in members], along)
             columns = {"y": "mean_return", "low": "low", "high": "high"}
             seams = pd.concat([all_findings[number].seams[along] for number in members])
             series.append(
                 {
                     **_of_run(all_findings, members[0], ""),
-                    "name": band_label(group, data, len(members)),
+                    "name": band_label(group, data, len(in_group)),
                     "x": places(data[along] / unit),
                     **{part: numbers(data[column]) for part, column in columns.items()},
                     "seams": places(seams[seams <= data[along].iloc[-1]] / unit),
