@@ -19,6 +19,8 @@
 #SBATCH --ntasks-per-node=16
 #SBATCH --cpus-per-task=1
 #SBATCH --mem-per-cpu=1G
+# <To train on GPUs: those of each node. Then also raise the memory above to 4G.>
+##SBATCH --gpus-per-node=1
 # <If Slurm counts a core as two CPUs: whole cores for the ranks.>
 ##SBATCH --hint=nomultithread
 # <At least 10 minutes.>
@@ -32,4 +34,5 @@ here="${SLURM_SUBMIT_DIR:-.}/jobs"
 # shellcheck source=jobs/job.sh
 source "$here/job.sh" || { echo "submit this from the folder that has jobs/ in it" >&2; exit 2; }
 begin "$@"
+if [[ -n "${SLURM_JOB_GPUS:-}" ]]; then start_mps; fi
 compare "${GALA_MPI_OUT:-$runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}" "$@"
