@@ -64,7 +64,8 @@ class Actor:
             with torch.no_grad():
                 tensors = self._policy.step(torch.from_numpy(inputs), torch.from_numpy(states))
             outputs = tensors[0].numpy()
-            states = tensors[2].numpy()
+            # Without a core the result is a view of the given states, and would keep those of all earlier steps alive.
+            states = tensors[2].numpy().copy()
         else:
             outputs = inputs.reshape(len(inputs), 1, -1)
             if self._policy.masked:

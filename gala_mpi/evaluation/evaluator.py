@@ -33,6 +33,7 @@ from gala_mpi.envs.spaces import Array
 from gala_mpi.envs.steps import Bools
 from gala_mpi.envs.wiring import find_wiring
 from gala_mpi.evaluation.episodes import EvaluatedEpisode, Round, longest_episode, rounds, seeds
+from gala_mpi.evaluation.trajectories import GrowingRows
 from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.settings import EnvironmentConfig
 from gala_mpi.settings.env_kwargs import has_placeholder
@@ -404,7 +405,7 @@ class Evaluator:
         simulators.transcriber = None
         again = _Opening(opening.case, opening.numbers, len(opening.actions))
         shortened = replace(opening.case, max_steps=len(opening.actions), records=False)
-        self._run_round(_Replay(opening.actions), shortened, opening.numbers, [again.observe])
+        self._run_round(_Replay(opening.actions.to_array()), shortened, opening.numbers, [again.observe])
         simulators.transcriber = transcriber
         return again.is_like(opening)
 
@@ -506,29 +507,28 @@ class _Opening:
         self.case = case
         self.numbers = numbers
         self._most_steps = most_steps
-        self.actions: list[Array] = []
-        self.results: list[Array] = []
+        self.actions = GrowingRows()
+        self.results = GrowingRows()
 
     def observe(self, _round: Round, step: Step | None) -> None:
         if step is None or len(self.actions) >= self._most_steps:
             return
         assert step.applied_actions is not None
-        self.actions.append(step.applied_actions.copy())
-        self.results.append(step.rewards[step.valid])
+        self.actions.extend(step.applied_actions[None])
+        self.results.extend(step.rewards[step.valid].astype(np.float64))
         if len(self.actions) <= OPENING_STEPS:
-            self.results.append(step.observations[step.valid & ~step.over])
+            self.results.extend(step.observations[step.valid & ~step.over].ravel())
 
     def is_like(self, other: _Opening) -> bool:
-        return len(self.results) == len(other.results) and all(
-            own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
-            for own, theirs in zip(self.results, other.results, strict=True)
-        )
+        own = self.results.to_array()
+        theirs = other.results.to_array()
+        return own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
 
 
 class _Replay(BatchController):
     """Replays recorded actions. If a restart prolongs the episode, it repeats the last one."""
 
-    def __init__(self, actions: list[Array]) -> None:
+    def __init__(self, actions: Array) -> None:
         self._actions = iter(actions)
         self._last = actions[-1]
 

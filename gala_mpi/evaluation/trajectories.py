@@ -89,6 +89,35 @@ class Trajectory:
         return self.observed(tracking.set_point)
 
 
+class GrowingRows:
+    """Rows of one shape and type, in a single block of memory that grows.
+
+    A list with an array for each step would scatter small blocks among a network's large temporaries. The C library
+    could then not reuse their memory, and an evaluation on Atari would keep growing.
+    """
+
+    def __init__(self) -> None:
+        self._bytes = bytearray()
+        self._count = 0
+        self._type = np.dtype(np.float64)
+        self._shape: tuple[int, ...] = ()
+
+    def __len__(self) -> int:
+        return self._count
+
+    def extend(self, rows: Array) -> None:
+        """Add rows (n, ...). The first ones set the shape and the type."""
+        if not self._count:
+            self._type = rows.dtype
+            self._shape = rows.shape[1:]
+        self._bytes += rows.astype(self._type, copy=False).tobytes()
+        self._count += len(rows)
+
+    def to_array(self) -> Array:
+        """Return a copy of all rows."""
+        return np.frombuffer(self._bytes.copy(), self._type).reshape(self._count, *self._shape)
+
+
 class StepLog:
     """Follows one episode in each of the first `episodes` simulators.
 
@@ -102,7 +131,7 @@ class StepLog:
         if records:
             self._blanks[0] = Trajectory.empty(simulators, MOST_OBSERVATIONS)
         # These have an entry for each simulator whose episode has not ended.
-        self._tables: dict[int, list[Array]] = {index: [] for index in range(episodes)}
+        self._tables = {index: GrowingRows() for index in range(episodes)}
         self._digests = [hashlib.blake2b(digest_size=8) for _ in range(episodes)]
         self._pending: list[tuple[Array, Array, Array, Bools]] = []
 
@@ -125,7 +154,7 @@ class StepLog:
         `step` is its last one. Earlier steps are those of episodes that a crash broke off.
         """
         self._sort_pending()
-        steps = np.concatenate(self._tables.pop(index))[-length:]
+        steps = self._tables.pop(index).to_array()[-length:]
         blank = self._blanks[index]
         last = step.last_observations().reshape(self._simulators, blank.agents, -1)[index][:, blank.columns]
         return replace(blank, steps=steps, last=last.astype(np.float64)), self._digests[index].digest()
@@ -138,9 +167,9 @@ class StepLog:
         streams = zip(*self._pending, strict=True)
         observations, actions, rewards, acting = (np.array(stream).reshape(shape) for stream in streams)
         self._pending.clear()
-        for index, tables in self._tables.items():
+        for index, rows in self._tables.items():
             parts = observations[:, index], actions[:, index], rewards[:, index]
             self._digests[index].update(np.concatenate([part.view(np.uint8) for part in parts], 2).data)
             table = np.concatenate([parts[0][..., self._blanks[index].columns], *parts[1:]], 2, dtype=np.float64)
             table[~acting[:, index, :, 0]] = np.nan
-            tables.append(table)
+            rows.extend(table)
