@@ -163,7 +163,8 @@ def refuse_unfit(run: Path, learned: Learned, actions: Actions) -> None:
             raise ConfigError.because("RUN", f"{run}: {cause}; resume the run, which ends with that test, {override}")
         if acceptance.verdict == "none":
             cause = f"its policy has no verdict, as {printable(acceptance.reason)}"
-            raise ConfigError.because("RUN", f"{run}: {cause}; resume the run with more --total-steps, {override}")
+            remedy = "resume the run to repeat the test, with more --total-steps if it was too short"
+            raise ConfigError.because("RUN", f"{run}: {cause}; {remedy}, {override}")
     if choice.got_worse and not comparisons and (acceptance is None or acceptance.verdict == "none"):
         cause = "its returns fell in training, and no better trained policy is stored"
         check = f"check it with gala-mpi eval --baseline {name_no_control(actions, declared)}"

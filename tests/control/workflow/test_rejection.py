@@ -82,7 +82,7 @@ def resume(verdict):
         assert gala_mpi.train(PLANT, resume="run", baseline=[hold], acceptance_share=1).verdict == verdict
 
 gala_mpi.train(PLANT, out="run", baseline=[hold], acceptance_share=0.01, **SMALL | {"simulators": 2})
-refused("no verdict, as .* exceeds --acceptance-share .*; resume the run with more --total-steps")
+refused("no verdict, as .* exceeds --acceptance-share .*; resume .* with more --total-steps")
 with pytest.raises(ConfigError, match="pass the same callables .*--baseline"):
     gala_mpi.train(PLANT, resume="run")
 resume("accepted")
