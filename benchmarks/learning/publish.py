@@ -42,6 +42,11 @@ def headline() -> str:
     pong = "; ".join(spread([run], "steps_to_level") or "not reached" for run in published("pong-32"))
     rows = [
         [
+            "[Score on Breakout after 10 M steps](docs/atari.md#scores), on 8 ranks",
+            seeds_of("atari-default", "default", "BreakoutNoFrameskip-v4"),
+            "CleanRL's PPO, in training: 430",
+        ],
+        [
             "[Score on Pong after 5 M steps](docs/paper.md#results), with the paper's method on 4 ranks",
             *(seeds_of("atari-paper", method, "PongNoFrameskip-v4") for method in ("ring", "synchronous")),
         ],
@@ -83,6 +88,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
     "Atari": games.atari_table,
+    "the default on Atari": lambda: study_results("atari-default").table,
     "the paper's method on Atari": lambda: study_results("atari-paper").table,
     "Pong": games.pong_table,
     "rates": games.rates_table,
