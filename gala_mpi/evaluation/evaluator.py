@@ -508,21 +508,28 @@ class _Opening:
         self.numbers = numbers
         self._most_steps = most_steps
         self.actions = GrowingRows()
-        self.results = GrowingRows()
+        self._rewards = GrowingRows()
+        self._observations: list[Array] = []
 
     def observe(self, _round: Round, step: Step | None) -> None:
         if step is None or len(self.actions) >= self._most_steps:
             return
         assert step.applied_actions is not None
         self.actions.extend(step.applied_actions[None])
-        self.results.extend(step.rewards[step.valid].astype(np.float64))
+        # Infinity marks the rows that have no reward.
+        self._rewards.extend(np.where(step.valid, step.rewards, np.inf)[None])
         if len(self.actions) <= OPENING_STEPS:
-            self.results.extend(step.observations[step.valid & ~step.over].ravel())
+            self._observations.append(step.observations[step.valid & ~step.over])
+
+    @property
+    def results(self) -> list[Array]:
+        return [self._rewards.to_array(), *self._observations]
 
     def is_like(self, other: _Opening) -> bool:
-        own = self.results.to_array()
-        theirs = other.results.to_array()
-        return own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
+        return len(self.actions) == len(other.actions) and all(
+            own.shape == theirs.shape and np.allclose(own, theirs, RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE)
+            for own, theirs in zip(self.results, other.results, strict=True)
+        )
 
 
 class _Replay(BatchController):
