@@ -17,6 +17,7 @@ from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.envs.layout import read_layout
 from gala_mpi.envs.making import make_simulators
 from gala_mpi.envs.workers import descendants
+from gala_mpi.envs.workers.process_tree import ProcessTree, child_environment
 from gala_mpi.settings import EnvironmentConfig, RunConfig, TrainConfig
 from gala_mpi.train.running.episode_runners import ChildRunner
 
@@ -104,6 +105,24 @@ def test_the_reaper_notes_a_program_that_has_dropped_its_variables():
         subprocess.run(words, input=descendants.OPENED + b"\n", check=True, timeout=60)
         # A killed process ends when it next gets a core.
         wait_for(lambda: descendants.start_time(program) is None)
+
+
+def test_the_reaper_of_a_killed_worker_is_left_to_remove_its_folder(tmp_path):
+    program = """
+import signal
+from gala_mpi.envs.workers.reaper import private_folder
+with private_folder() as folder:
+    print(folder, flush=True)
+    signal.pause()
+"""
+    variables = child_environment() | {"TMPDIR": str(tmp_path)}
+    worker = ProcessTree([sys.executable, "-c", program], (), variables, subprocess.PIPE)
+    with worker.process:
+        folder = Path(worker.process.stdout.readline().decode().strip())
+        assert list(tmp_path.iterdir()) == [folder]
+        worker.kill()
+        # At once, since the worker's successor may use the same folder.
+        assert not folder.exists()
 
 
 @pytest.mark.extended

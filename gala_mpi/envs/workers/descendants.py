@@ -4,7 +4,7 @@ Once its parent is dead, nothing in the tree of processes leads to a program, an
 its process group too. So programs inherit a mark in a variable, and are noted while their parents live: either finds
 them later. A program escapes only if it drops the variable, and is orphaned before it has been noted.
 
-Run as a script, this file is a rank's reaper. It must import nothing but the standard library.
+Run as a script, this file is the reaper of a rank or a worker. It must import nothing but the standard library.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 # It holds the marks of all owners of a process, such as its rank and its worker.
 OWNERS_VARIABLE = "GALA_MPI_OWNERS"
@@ -30,6 +30,8 @@ REMOVED = b"removed"
 NOTE_EVERY_S = 0.5
 # Between SIGTERM and SIGKILL, for a launcher to end its ranks on other nodes.
 GRACE_S = 1.0
+# For the reaper of a killed worker to remove that worker's folders.
+REMOVAL_S = 30.0
 # A program may start another while it is being killed.
 MOST_SWEEPS = 10
 # Fields of /proc/PID/stat, counted after the program's name: proc_pid_stat(5).
@@ -97,8 +99,18 @@ def marked(mark: str, since: int) -> Processes:
     return processes
 
 
+def _is_reaper(pid: int) -> bool:
+    return os.fsencode(__file__) in read_proc(pid, "cmdline").split(b"\0")
+
+
+def _signal_each(pids: Iterable[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            os.kill(pid, number)
+
+
 def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Processes:
-    """Signal some processes and all below them, and return which these were.
+    """Signal some processes and all below them, and return which these were. Reapers among them get no signal.
 
     Args:
         number: The signal.
@@ -109,24 +121,29 @@ def send(number: signal.Signals, mark: str, since: int, noted: Processes) -> Pro
     processes = running(noted) | marked(mark, since)
     for pid in list(processes):
         processes |= descendants(pid)
-    for pid in processes:
-        with contextlib.suppress(OSError):
-            os.kill(pid, number)
+    _signal_each((pid for pid in processes if not _is_reaper(pid)), number)
     return processes
 
 
 def kill(mark: str, since: int, noted: Processes) -> None:
-    """Send SIGKILL as `send` does, until no further process turns up, and wait briefly for their end."""
+    """Send SIGKILL as `send` does, until no further process turns up, and wait briefly for their end.
+
+    Reapers among them first get time to remove their folders. None may outlast the call, as a new worker would lose
+    its folder to it.
+    """
     for _ in range(MOST_SWEEPS):
         processes = send(signal.SIGKILL, mark, since, noted)
         if processes.keys() <= noted.keys():
             break
         noted = noted | processes
-    _wait_for(noted)
+    reapers = {pid: started for pid, started in noted.items() if _is_reaper(pid)}
+    _wait_for(reapers, REMOVAL_S)
+    _signal_each(running(reapers), signal.SIGKILL)
+    _wait_for(noted, GRACE_S)
 
 
-def _wait_for(processes: Processes) -> None:
-    deadline_s = time.monotonic() + GRACE_S
+def _wait_for(processes: Processes, limit_s: float) -> None:
+    deadline_s = time.monotonic() + limit_s
     while running(processes) and time.monotonic() < deadline_s:
         time.sleep(GRACE_S / 200)
 
@@ -163,7 +180,7 @@ def reap(rank: int, mark: str, since: int) -> None:
     folders: set[bytes] = set()
     left = send(signal.SIGTERM, mark, since, _await_end(rank, folders))
     if left:
-        _wait_for(left)
+        _wait_for(left, GRACE_S)
         kill(mark, since, left)
     for folder in folders:
         shutil.rmtree(os.fsdecode(folder), ignore_errors=True)
