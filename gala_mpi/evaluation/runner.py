@@ -18,7 +18,8 @@ from gala_mpi.envs.baselines import RANDOM, BatchController, make_baseline
 from gala_mpi.envs.making import MakeEnv, make_one
 from gala_mpi.envs.wiring import find_wiring
 from gala_mpi.evaluation.episodes import laid_out, longest_episode, with_more_simulators
-from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, FreshSimulators, Monitor, Observer
+from gala_mpi.evaluation.evaluator import Case, CaseResult, Evaluator, Monitor, Observer
+from gala_mpi.evaluation.fresh_simulators import FreshSimulators
 from gala_mpi.evaluation.job import Job
 from gala_mpi.evaluation.policy import as_trained, make_again, place_simulators
 from gala_mpi.learning.policies.networks import Policy

@@ -11,7 +11,8 @@ from policies import atari
 from gala_mpi.envs.baselines import make_baseline
 from gala_mpi.envs.instance import SimulatorPlacement
 from gala_mpi.evaluation.actor import Actor
-from gala_mpi.evaluation.evaluator import Case, Evaluator, FreshSimulators, Monitor
+from gala_mpi.evaluation.evaluator import Case, Evaluator, Monitor
+from gala_mpi.evaluation.fresh_simulators import FreshSimulators
 from gala_mpi.settings import EnvironmentConfig
 
 STEPS = 200

@@ -32,7 +32,8 @@ from gala_mpi.envs.making import MakeEnv, in_condition, make_one
 from gala_mpi.envs.simulators import Simulators
 from gala_mpi.envs.workers.channel import ChildProcess, LostWorkerError, Parent
 from gala_mpi.evaluation.episodes import EvaluatedEpisode, laid_out
-from gala_mpi.evaluation.evaluator import Case, Evaluator, FreshSimulators, Monitor, count_episodes
+from gala_mpi.evaluation.evaluator import Case, Evaluator, Monitor, count_episodes
+from gala_mpi.evaluation.fresh_simulators import FreshSimulators
 from gala_mpi.evaluation.parameters import Learned
 from gala_mpi.evaluation.policy import make_again
 from gala_mpi.learning.policies.networks import Policy
