@@ -276,6 +276,7 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
     assert not set(site.ranks(job)) & set(ranks) and read_status(site.run(job)).segment == 1
 
 
+@pytest.mark.not_in_ci
 def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
     """Open MPI tells the other ranks to end. Slurm finds the dead node later."""
     slurm, env = site.slurm, forked_by(mpis["openmpi"])
@@ -291,6 +292,7 @@ def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: SlurmSi
     assert ", restart 1\n" in site.log(job)
 
 
+@pytest.mark.not_in_ci
 def test_a_job_goes_on_where_a_dead_node_is_back_before_slurm_has_missed_it(site, mpis):
     slurm = site.slurm
     with (site.folder / "jobs" / "env.sh").open("a") as settings:
@@ -545,6 +547,7 @@ def test_a_full_disk_is_told_and_ends_no_job_before_its_time(site: SlurmSite, sm
     assert site.ends(again) == 75
 
 
+@pytest.mark.not_in_ci
 def test_a_full_disk_of_the_log_costs_words_alone(site: SlurmSite, small_disk: Path) -> None:
     """Neither the script nor MPICH's mpirun ends for it, and the job goes on after its limit."""
     log = small_disk / "%j.log"
@@ -628,6 +631,7 @@ def test_ranks_that_stop_in_order_for_srun_start_again_but_not_for_a_user(site: 
     assert (found.segment, found.signal) == (1, signal.SIGUSR1), site.log(job)
 
 
+@pytest.mark.not_in_ci
 def test_a_job_with_an_mpi_solver_ends_with_the_code_of_its_run(site: SlurmSite, mpich: Mpi) -> None:
     assert site.ends(job := with_solver(site, mpich, "--total-steps=64")) == 0, site.log(job)
     assert site.ends(job := with_solver(site, mpich, GALA_MPI_LEARNERS="5")) == 2

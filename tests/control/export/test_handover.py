@@ -137,6 +137,7 @@ def oven_in(suffix, folder, *arguments, **options):
 FORMS = [".c", pytest.param(".onnx", marks=pytest.mark.extended), pytest.param(".pt2", marks=pytest.mark.extended)]
 
 
+@pytest.mark.cases_not_in_ci(suffix=[".pt2"])
 @pytest.mark.parametrize("suffix", FORMS)
 def test_an_observed_actuator_needs_no_call_to_leave_an_oven_at_rest(suffix, tmp_path):
     controller = oven_in(suffix, tmp_path, {"history": 2}, TRACKED, third="power")

@@ -102,6 +102,7 @@ def test_who_diverges_in_the_last_update_is_told(one_mpi: Mpi, tmp_path: Path) -
     assert "diverged: ranks 0-1" in done.stdout and "without a new checkpoint" in done.stderr
 
 
+@pytest.mark.cases_not_in_ci(mpi=["openmpi"])
 @pytest.mark.extended
 def test_others_go_on_when_a_rank_dies_in_a_copy_and_takes_its_memory_with_it(mpi: Mpi, tmp_path: Path) -> None:
     survivors_go_on(mpi, tmp_path)

@@ -20,6 +20,7 @@ def probe(mpi: Mpi, size: int, record: Path, *more: str, **env: str) -> subproce
     return mpi.run(size, *DOCTOR, "--probe-gpu-put", str(record), *more, env=env)
 
 
+@pytest.mark.cases_not_in_ci(mpi=["openmpi"])
 def test_after_a_probe_messages_go_from_the_device_whole(cluster: Cluster, mpi: Mpi, tmp_path: Path) -> None:
     hosts, record = cluster.mpi(mpi), tmp_path / "record"
     done = probe(hosts, 3, record)

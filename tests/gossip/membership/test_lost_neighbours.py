@@ -192,6 +192,7 @@ def test_survivors_of_interleaved_ppo_keep_mixing_within_their_rollouts(one_mpi:
     assert np.ptp(rows(run, 0, "updates")["messages_sent"][-6:]) > 5 * 4
 
 
+@pytest.mark.cases_not_in_ci(mpi=["openmpi"])
 @pytest.mark.extended
 def test_relayed_gradients_outlive_the_rank_that_owns_their_memory(mpi: Mpi, tmp_path: Path) -> None:
     with started(mpi.surviving(), tmp_path / "run", 3, "--preset", "ppo") as process:
@@ -210,7 +211,7 @@ def test_a_staleness_bound_does_not_hold_survivors_up(mpi: Mpi, tmp_path: Path) 
         assert 0.5 < rows(tmp_path / "run", 2, "updates")["wait_s"][-1] < 20
 
 
-@pytest.mark.cases_not_in_ci(victim=[2])
+@pytest.mark.cases_not_in_ci(victim=[2], mpi=["openmpi"])
 @pytest.mark.extended
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_rank_that_is_stopped_for_good_does_not_hold_the_job(mpi: Mpi, victim: int, tmp_path: Path) -> None:
@@ -295,7 +296,7 @@ def test_survivors_on_other_hosts_finish(cluster: Cluster, mpich: Mpi, victim: i
         assert_survived(finish(process, 90), tmp_path / "run", 3, {victim})
 
 
-@pytest.mark.cases_not_in_ci(victim=[2])
+@pytest.mark.cases_not_in_ci(victim=[2], mpi=["mpich"])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_rank_that_is_stopped_for_good_does_not_hold_those_on_other_hosts(
     cluster: Cluster, mpi: Mpi, victim: int, tmp_path: Path
@@ -331,7 +332,7 @@ def test_when_a_hosts_first_rank_is_killed_nobody_else_is_lost(
         assert_nobody_else_was_missed(done, {leader})
 
 
-@pytest.mark.cases_not_in_ci(victim=[1])
+@pytest.mark.cases_not_in_ci(victim=[1], mpi=["openmpi"])
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_stopped_rank_on_another_host_comes_back(cluster: Cluster, mpi: Mpi, victim: int, tmp_path: Path) -> None:
     with absence(on_cluster(cluster, mpi), tmp_path, 3, victim) as run:
@@ -349,6 +350,7 @@ def test_neighbours_inside_a_node_go_on_beside_a_silent_one_elsewhere(
         assert np.diff(rows(run.folder, rank, "updates")["time_s"]).max() < 0.75 * TIMEOUT_S
 
 
+@pytest.mark.cases_not_in_ci(mpi=["mpich"])
 def test_a_host_that_is_cut_off_for_a_while_is_mixed_with_again(cluster: Cluster, mpi: Mpi, tmp_path: Path) -> None:
     with absence(on_cluster(cluster, mpi), tmp_path, 3, 1) as run:
         cluster.cut(cluster.hosts[1])

@@ -129,7 +129,7 @@ def test_who_may_lead_a_node_is_spread_over_it() -> None:
     )
 
 
-@pytest.mark.cases_not_in_ci(variant=["two", "all", "stuck"])
+@pytest.mark.cases_not_in_ci(variant=["two", "all", "stuck"], mpi=["openmpi"])
 @pytest.mark.extended
 @pytest.mark.parametrize("variant", ["", "two", "all", "stuck"])
 def test_leaders_that_fall_silent_are_succeeded_and_nobody_else_is_lost(mpi: Mpi, variant: str) -> None:

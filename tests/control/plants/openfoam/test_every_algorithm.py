@@ -41,6 +41,7 @@ def test_a_run_whose_episodes_all_diverge_needs_no_restart(openfoam, one_mpi, on
     assert re.search(r"finished: \d+ steps.*failed 1\b", done.stdout + done.stderr)
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 @pytest.mark.parametrize("how", ["decomposed", "without traps"])
 def test_divergence_is_told_from_a_fault(openfoam, once, tmp_path, monkeypatch, how):

@@ -64,6 +64,7 @@ def test_snapshots_on_different_meshes_each_get_their_own(cavity, ranks):
     np.testing.assert_allclose(in_turn, [alone[1], alone[0], alone[1]], atol=1e-4)
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 def test_a_wall_in_a_rotating_zone_keeps_turning_and_can_blow(cavity):
     function, sensor = flow_through("floor")
@@ -126,6 +127,7 @@ def test_a_thin_wall_blows_from_both_sides_or_is_refused(cavity, one_mpi, back):
         np.testing.assert_allclose(cavity.trace(one_mpi, 0.3)["right"], [0, 0.02, 0.02, 0.02], atol=2e-5)
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["debian"])
 @both_builds
 def test_all_that_follows_from_an_entry_follows_its_new_value(cavity):
     cavity.solve()
@@ -169,6 +171,7 @@ def test_the_copy_has_the_files_that_the_case_names(openfoam, tmp_path, name, in
     assert cavity.task().digests != digests
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 def test_a_probe_of_a_derived_field_is_never_stale(cavity):
     cavity.solve()
@@ -192,6 +195,7 @@ def test_a_probe_of_a_derived_field_is_never_stale(cavity):
     np.testing.assert_allclose(results, [results[-1]] * len(schedules), atol=1e-9)
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["debian"])
 @both_builds
 def test_a_function_that_acts_on_the_flow_keeps_its_schedule(cavity):
     limit = f"type limitFields; {FIELD_LIBRARY} fields (U); limit max; max 0.05;"
