@@ -22,7 +22,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
-from suite.tables import budgets, games, guides, plants, processes, scores, speed, times
+from suite.tables import budgets, games, guides, plants, processes, scores, speed, studies, times
 from suite.tables.common import markdown, published, raw_file
 from suite.tables.curves import draw_sweep
 from suite.tables.scores import AUTO, CONTINUOUS, PEER_DROQ, PEER_PPO, PEER_SAC, Side
@@ -41,11 +41,10 @@ def headline() -> str:
     """Return the README's table."""
     pong = "; ".join(spread([run], "steps_to_level") or "not reached" for run in published("pong-32"))
     rows = [
-        [
-            "[Score on Breakout after 10 M steps](docs/atari.md#scores), on 8 ranks",
-            seeds_of("atari-default", "default", "BreakoutNoFrameskip-v4"),
-            "CleanRL's PPO, in training: 430",
-        ],
+        *(
+            [f"[Return on {game} after 10 M steps](docs/atari.md#scores), on 8 ranks", *studies.default_race(game)]
+            for game in studies.default_returns()
+        ),
         [
             "[Score on Pong after 5 M steps](docs/paper.md#results), with the paper's method on 4 ranks",
             *(seeds_of("atari-paper", method, "PongNoFrameskip-v4") for method in ("ring", "synchronous")),
@@ -89,6 +88,8 @@ GENERATED: dict[str, Callable[[], str]] = {
     "topologies": guides.topologies_table,
     "Atari": games.atari_table,
     "the default on Atari": lambda: study_results("atari-default").table,
+    "the default beside others": studies.default_table,
+    "share of CleanRL's PPO": studies.mean_share_of_ppo,
     "the paper's method on Atari": lambda: study_results("atari-paper").table,
     "Pong": games.pong_table,
     "rates": games.rates_table,

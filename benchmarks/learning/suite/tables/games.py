@@ -21,13 +21,14 @@ def atari_table() -> str:
     """Tabulate every seed's final return on Atari, beside the published ones."""
     rows = []
     for game, others in PUBLISHED.items():
-        seeds = "; ".join(_atari_return(run.mean_return) for run in published("atari", task=f"ALE/{game}-v5"))
+        seeds = atari_returns(*(run.mean_return for run in published("atari", task=f"ALE/{game}-v5")))
         rows.append([game, seeds or "not run", *(f"{value:,}" for value in others)])
     return markdown(["Game", "gala-mpi on 8 ranks", "Published A2C", "Published PPO"], rows)
 
 
-def _atari_return(value: float | None) -> str:
-    return "no episode" if value is None else f"{value:,.{int(abs(value) < 100)}f}"
+def atari_returns(*values: float | None) -> str:
+    """Return a cell with these returns, of which only the small ones have a decimal."""
+    return "; ".join("no episode" if value is None else f"{value:,.{int(abs(value) < 100)}f}" for value in values)
 
 
 def _spreads_table(runs: Sequence[Run], keys: dict[str, str], numbers: Sequence[str]) -> str:
@@ -49,7 +50,7 @@ def pong_table() -> str:
     """Tabulate the steps in which each seed of the default job has reached its level on Pong, and how it ended."""
     rows = []
     for run in published("pong-32"):
-        ending = f"{_atari_return(run.mean_return)} after {run.steps:,} steps"
+        ending = f"{atari_returns(run.mean_return)} after {run.steps:,} steps"
         rows.append([str(run.seed), spread([run], "steps_to_level") or "not reached", ending])
     return markdown(["Seed", "Steps to a return of 15", "Last return"], rows)
 

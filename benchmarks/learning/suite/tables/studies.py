@@ -9,14 +9,31 @@ import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import geometric_mean, mean
 
 from harness.launch import ROOT
 
+from gala_analysis.runs import read_run
+from gala_mpi.runs.atari57 import references
 from gala_mpi.runs.results import SCORE_FILE, read_score
 from suite.results import RESULTS
+from suite.tables.common import markdown
+from suite.tables.games import atari_returns
 
 STUDIES = ROOT / "benchmarks" / "learning" / "studies"
 LONGEST_S = 600
+# Returns after 10 M steps. CleanRL's are of training (benchmark/ppo_atari_envpool_xla_jax.md in vwxyzjn/cleanrl), and
+# those of the RL Baselines3 Zoo are evaluated (benchmark.md in DLR-RM/rl-baselines3-zoo).
+CLEANRL_PPO = {
+    "BeamRider": 2478,
+    "Breakout": 430,
+    "Pong": 20.4,
+    "Qbert": 17246,
+    "Seaquest": 1240,
+    "SpaceInvaders": 1189,
+}
+ZOO_A2C = {"BeamRider": 2890, "Breakout": 280, "Pong": 17.3, "Qbert": 3882, "Seaquest": 1721, "SpaceInvaders": 627}
+LAST_GAMES = 100
 
 
 @dataclass(frozen=True)
@@ -44,8 +61,54 @@ def study_results(name: str) -> StudyResults:
         return StudyResults(tables.partition("\n\n")[0], curves.read_bytes())
 
 
+def _kept_runs(name: str, method: str, env: str) -> list[Path]:
+    return sorted(file.parent for file in (RESULTS / name / method / env.lower()).glob(f"*/{SCORE_FILE.name}"))
+
+
 def seeds_of(name: str, method: str, game: str) -> str:
     """Return a cell with the score of each kept seed of a method on a game."""
-    files = sorted((RESULTS / name / method / game.lower()).glob(f"*/{SCORE_FILE.name}"))
-    scores = filter(None, (read_score(file.parent) for file in files))
+    scores = filter(None, map(read_score, _kept_runs(name, method, game)))
     return f"{method}: " + "; ".join(f"{score.mean_return:.1f}" for score in scores)
+
+
+def _last_training_return(run: Path) -> float:
+    episodes = read_run(run).table("episodes").sort_values(["segment", "time_s"])
+    return float(episodes["episode_return"].tail(LAST_GAMES).mean())
+
+
+@functools.cache
+def default_returns() -> dict[str, list[float]]:
+    """Return each seed's mean over its last games of training, for the games on which the default has run."""
+    runs = {game: _kept_runs("atari-default", "default", f"{game}NoFrameskip-v4") for game in CLEANRL_PPO}
+    return {game: [_last_training_return(run) for run in seeds] for game, seeds in runs.items() if seeds}
+
+
+def _share_of_ppo(game: str) -> float:
+    """Return the default's score above random play, as a share of that of CleanRL's PPO."""
+    random = references()[game].random
+    return (mean(default_returns()[game]) - random) / (CLEANRL_PPO[game] - random)
+
+
+def mean_share_of_ppo() -> str:
+    """Return the geometric mean of the default's shares."""
+    return f"{geometric_mean(map(_share_of_ppo, default_returns())):.2f}"
+
+
+def default_race(game: str) -> list[str]:
+    """Return the cells with the default's last return of training on a game, and that of CleanRL's PPO."""
+    return [atari_returns(*default_returns()[game]), f"CleanRL's PPO: {atari_returns(CLEANRL_PPO[game])}"]
+
+
+def default_table() -> str:
+    """Tabulate the default's last returns of training beside the published ones."""
+    rows = [
+        [
+            game,
+            atari_returns(*seeds),
+            atari_returns(ZOO_A2C[game]),
+            atari_returns(CLEANRL_PPO[game]),
+            f"{_share_of_ppo(game):.2f}",
+        ]
+        for game, seeds in default_returns().items()
+    ]
+    return markdown(["Game", "Training", "Zoo's A2C", "CleanRL's PPO", "Share"], rows)
