@@ -90,8 +90,9 @@ def _share_of_ppo(game: str) -> float:
 
 
 def mean_share_of_ppo() -> str:
-    """Return the geometric mean of the default's shares."""
-    return f"{geometric_mean(map(_share_of_ppo, default_returns())):.2f}"
+    """Return the geometric mean of the default's shares, which is 0 if it has not beaten random play on some game."""
+    shares = [_share_of_ppo(game) for game in default_returns()]
+    return f"{geometric_mean(shares) if min(shares) > 0 else 0:.2f}"
 
 
 def default_race(game: str) -> list[str]:
