@@ -118,9 +118,14 @@ with private_folder() as folder:
     variables = child_environment() | {"TMPDIR": str(tmp_path)}
     worker = ProcessTree([sys.executable, "-c", program], (), variables, subprocess.PIPE)
     with worker.process:
-        folder = Path(worker.process.stdout.readline().decode().strip())
-        assert list(tmp_path.iterdir()) == [folder]
-        worker.kill()
+        try:
+            folder = Path(worker.process.stdout.readline().decode().strip())
+            assert list(tmp_path.iterdir()) == [folder]
+            (reaper,) = descendants.descendants(worker.process.pid)
+            # A process has no command line while the kernel still loads its program.
+            wait_for(lambda: descendants.read_proc(reaper, "cmdline"))
+        finally:
+            worker.kill()
         # At once, since the worker's successor may use the same folder.
         assert not folder.exists()
 

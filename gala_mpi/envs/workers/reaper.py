@@ -1,4 +1,4 @@
-"""The reaper: a small process that outlives a rank, to end its simulators' programs and remove temporary folders.
+"""The reaper: a small process that outlives a rank or worker, to end its programs and remove its temporary folders.
 
 A process has at most one, in a session of its own, which a launcher's SIGKILL for the rank's group does not reach. It
 acts only when the process has ended, as a later call of `train` may still use a server that a simulator has started.
