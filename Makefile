@@ -10,7 +10,7 @@
 # make mpis      runs a part of the tests on Debian's MPICH and Open MPI and on Intel MPI
 # make sanitize  runs the C kernels under ASan and UBSan, with each instruction set that this processor has
 # make compilers runs the kernels' tests with gcc-11, clang-16 and fast-math flags, which must give the same bits,
-#                except in the off-policy learners' kernels
+#                except in the off-policy learners' kernels; T picks: make compilers T=clang
 # make lint      ruff, mypy, shellcheck, the C extension and the documentation with warnings as errors
 # make dist      builds a source archive, and a wheel from that alone, into build/dist
 # make docs      builds the documentation into build/site; make docs-serve shows it while you write
@@ -122,7 +122,7 @@ sanitize: $(VENV)/.dev
 	bash tests/sanitize.sh $(BIN)/python
 
 compilers: $(VENV)/.dev
-	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n 2 tests/ground/compilers.py
+	GALA_MPI_SECOND_ENV=none $(BIN)/python -m pytest -q -n $(if $(T),0 -k "$(T)",2) tests/ground/compilers.py
 
 clean:
 	rm -rf $(VENV) $(SECOND) $(MPIS:%=$(VENV)-%) build

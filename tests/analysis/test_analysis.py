@@ -228,6 +228,7 @@ def test_runs_of_one_name_are_told_apart(tmp_path: Path) -> None:
     assert twice.returncode == 2 and "is given twice" in twice.stderr and len(twice.stderr.splitlines()) == 1
 
 
+@pytest.mark.cases_not_in_ci(script=["consensus"])
 @pytest.mark.extended
 @pytest.mark.parametrize("script", ["learning-curves", "consensus"])
 def test_drawings_come_out_whatever_the_environment_holds(script: str, tmp_path: Path) -> None:
@@ -294,6 +295,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     ]
 
 
+@pytest.mark.cases_not_in_ci(command=["gradients", "health", "efficiency", "staleness"])
 @pytest.mark.extended
 @pytest.mark.parametrize("command", [name for name in COMMANDS if name != "convert"])
 def test_runs_of_a_group_follow_each_other(command: str, runs: list[Path], tmp_path: Path) -> None:

@@ -296,6 +296,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.not_in_ci
 def test_a_part_of_the_time_is_shown_in_all_figures(run: Path, browser_page: Page) -> None:
     browser_page.set_viewport_size({"width": 1200, "height": 800})
     browser_page.goto((run / "report.html").as_uri())

@@ -212,7 +212,7 @@ def test_each_procedure_gives_its_result_and_the_queue_passes_a_failed_and_a_cla
     assert auto.get("choice") == "ppo" and (tmp_path / "curves.svg").exists()
 
 
-@pytest.mark.extended
+@pytest.mark.not_in_ci
 @pytest.mark.job
 def test_the_steps_of_a_game_can_be_slowed(tmp_path):
     text = 'grid = [{ task = "MinAtar/Breakout-v1", total_steps = 100, simulators = 2, step_s = 0.02 }]'

@@ -67,7 +67,7 @@ def test_a_plate_on_several_ranks_is_the_same_to_the_bit(one_mpi: Mpi) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.extended
+@pytest.mark.not_in_ci
 def test_an_agent_learns_to_heat_the_plate(one_mpi: Mpi, tmp_path: Path) -> None:
     """By chance the heater is on half of the time, which comes to -34. A plate of one rank is as good here as any."""
     args = ("--env", "heated_plate:HeatedPlate-v0", "--simulators", "4", "--gamma", "0.9", "--total-steps", "20_000")

@@ -42,7 +42,7 @@ print(f"return {total:g}")
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_the_page_leads_from_a_file_to_a_film_and_an_exported_policy(
     one_mpi: Mpi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

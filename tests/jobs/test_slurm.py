@@ -276,7 +276,6 @@ def test_ranks_that_outlive_their_nodes_daemon_keep_the_run_until_they_end(site:
     assert not set(site.ranks(job)) & set(ranks) and read_status(site.run(job)).segment == 1
 
 
-@pytest.mark.not_in_ci
 def test_a_job_that_loses_one_of_its_nodes_goes_on_when_it_is_back(site: SlurmSite, mpis: dict[str, Mpi]) -> None:
     """Open MPI tells the other ranks to end. Slurm finds the dead node later."""
     slurm, env = site.slurm, forked_by(mpis["openmpi"])
@@ -438,6 +437,7 @@ def test_a_member_of_an_array_that_is_told_goes_on_alone(site: SlurmSite) -> Non
     slurm.run("scancel", str(job))
 
 
+@pytest.mark.not_in_ci
 def test_a_comparison_that_is_told_goes_on_where_it_was(site: SlurmSite) -> None:
     slurm = site.slurm
     budget = ("--preset", "cartpole", "--total-steps", "2_000", "--simulators", "1", "--wrapper", "slow:held")

@@ -11,6 +11,7 @@ from tank_fmu import write_fmu, write_task
 pytestmark = pytest.mark.extended
 
 
+@pytest.mark.not_in_ci
 def test_a_job_on_an_fmu_queues_itself_and_continues(one_mpi, tmp_path):
     write_fmu(tmp_path / "tank.fmu")
     task = write_task(tmp_path, solver_step="0.05", actions="{ inflow = [0, 5] }")

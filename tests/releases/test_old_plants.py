@@ -76,8 +76,8 @@ def test_it_resumes_on_its_unchanged_task(name, steps, plant, one_mpi):
     assert done.stderr.count(UNCHECKED) == (name == "corrected")
 
 
+@pytest.mark.not_in_ci
 @runs_its_fmu
-@pytest.mark.extended
 def test_an_evaluation_on_several_ranks_says_once_that_the_controller_is_unchecked(plant, one_mpi):
     options = ["--env", "task.toml", "--base-controller", "fill:proportional", "--episodes", "2"]
     done = one_mpi.run(2, "-m", "gala_mpi", "eval", "corrected", *options, cwd=plant)

@@ -19,7 +19,6 @@ EARLY = (
     "test_a_rank_that_stops_is_named",
     "/test_cluster.py",
     "/test_lost_neighbours.py",
-    "/test_own_task.py",
     "/test_thin.py",
 )
 

@@ -185,6 +185,7 @@ def test_the_torch_formats_hand_over_and_refuse_as_c_does(suffix, settings, goal
     assert statuses == [3, 1, 0, 0, 2, 0, 0, 0, 2, 1, *[0] * 5]
 
 
+@pytest.mark.cases_not_in_ci(case=["image"])
 @pytest.mark.extended
 @pytest.mark.parametrize("case", ["choices", "image"])
 def test_a_discrete_controller_in_onnx_acts_at_once_and_checks_its_inputs(case, tmp_path):

@@ -108,7 +108,7 @@ def test_c(case, flags, tmp_path):
     assert library.Jet_act(*arguments) == 1
 
 
-@pytest.mark.cases_not_in_ci(case=["valves"])
+@pytest.mark.cases_not_in_ci(case=["valves", "corrected"])
 @pytest.mark.parametrize("case", CASES)
 def test_onnx_and_torch(case):
     one = Limited(case)

@@ -85,7 +85,7 @@ def test_survivors_hear_of_each_other_of_who_returns_and_go_on_without_who_has_e
     assert "lost or finished ranks have cut the topology" in done.stderr or topology == "star"
 
 
-@pytest.mark.cases_not_in_ci(size=[8])
+@pytest.mark.cases_not_in_ci(size=[8], mpi=["openmpi"])
 @pytest.mark.parametrize(
     ("size", "per_host", "silent"), [(6, 2, "2 3"), (8, 4, "4 5 6")], ids=["a host", "its standbys"]
 )

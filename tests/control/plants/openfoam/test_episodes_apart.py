@@ -34,6 +34,7 @@ def test_an_episode_that_writes_fields_leaves_later_snapshots_alone(cylinder, tm
     np.testing.assert_array_equal(later, episode(cylinder(), [[0]]))
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 def test_a_field_that_the_case_derives_only_when_it_writes_is_up_to_date(cylinder, tmp_path):
     mean = "type surfaceFieldValue; regionType patch; name cylinder; operation areaAverage; writeFields false;"

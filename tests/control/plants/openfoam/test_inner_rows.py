@@ -15,6 +15,7 @@ TOP = 'period = 0.2\nduration = 0.2\nobserve = ["u"]\nreward = "u"\n'
 RARE = f'type probes; libs ("libsampling.so"); fields (U); probeLocations (({PROBE})); writeControl writeTime;'
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 @pytest.mark.parametrize(
     "sensor",

@@ -89,6 +89,7 @@ def train(mpi, folder, *options, code=0):
     return done.stdout + done.stderr
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["debian"])
 @both_builds
 def test_a_turbulent_junction_follows_its_back_pressure(openfoam, once, tmp_path):
     task = spun_up(openfoam, once, tmp_path, "junction")
@@ -113,6 +114,7 @@ def test_a_turbulent_junction_trains_under_ppo_with_evaluations(openfoam, once, 
     assert [one.changes for one in read_comparisons(tmp_path / "run", read_run_id(tmp_path / "run"))] == [""]
 
 
+@pytest.mark.cases_not_in_ci(openfoam=["conda-forge"])
 @both_builds
 def test_heated_cells_follow_their_heaters(openfoam, once, tmp_path):
     task = spun_up(openfoam, once, tmp_path, "cells")
