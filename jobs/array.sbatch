@@ -3,15 +3,15 @@
 # First edit jobs/env.sh and run jobs/doctor.sbatch, as jobs/train.sbatch says.
 #
 #   mkdir -p logs
-#   sbatch jobs/array.sbatch --env ALE/Pong-v5                                   # seeds 1 to 4
+#   sbatch jobs/array.sbatch --env PongNoFrameskip-v4                                   # seeds 1 to 4
 #   GALA_MPI_MEMBERS=members.txt sbatch --array=1-9 jobs/array.sbatch            # line 1 to 9 of members.txt
 #
-# A line of that file has arguments of `gala-mpi train`, such as: --env ALE/Pong-v5 --topology ring --seed 3  # a comment
+# A line of that file has arguments of `gala-mpi train`, such as: --topology ring --seed 3  # a comment
 # Its quotes are a shell's.
 # What follows the script's name goes to all members. Each has its own folder, runs/<job name>-<array's job id>/<member>, and
 # its own log, and goes on by itself after its time limit. A member that failed is run again alone, in the same folder:
 #
-#   GALA_MPI_OUT=runs/array-<array's job id> sbatch --array=3 jobs/array.sbatch --env ALE/Pong-v5
+#   GALA_MPI_OUT=runs/array-<array's job id> sbatch --array=3 jobs/array.sbatch --env PongNoFrameskip-v4
 #
 # All of them together:  gala-mpi status runs/array-<array's job id>/*
 # Change what is marked <...>. To use a line that begins with ##, remove one #:

@@ -3,7 +3,7 @@
 # First edit jobs/env.sh and run jobs/doctor.sbatch, as jobs/train.sbatch says.
 #
 #   mkdir -p logs
-#   sbatch jobs/compare.sbatch --env ALE/Pong-v5 --total-steps 10_000_000
+#   sbatch jobs/compare.sbatch --env PongNoFrameskip-v4 --total-steps 10_000_000
 #
 # What follows the script's name goes to all three. The runs are runs/<job name>-<job id>/gossip and so on, and the picture is
 # beside them. The job goes on by itself after its time limit, with the run that it was at. The picture needs

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Let Ctrl-C, SIGTERM, SIGUSR1 or a closed terminal end a run in order, with checkpoints:
 #
-#   bash jobs/interruptible.sh mpirun -n 32 gala-mpi train --env ALE/Pong-v5
+#   bash jobs/interruptible.sh mpirun -n 32 gala-mpi train --env PongNoFrameskip-v4
 #
 # Open MPI's mpirun, when it is told to end, kills the ranks a quarter of a second later; MPICH's ends at once when its
 # terminal is closed, and the ranks with it. Both pass SIGUSR1 on and keep running, so this script sends that. A

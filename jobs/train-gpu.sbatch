@@ -3,7 +3,7 @@
 # First edit jobs/env.sh and run jobs/doctor.sbatch, as jobs/train.sbatch says.
 #
 #   mkdir -p logs
-#   sbatch jobs/train-gpu.sbatch --env ALE/Pong-v5     # from the folder that has jobs/ and logs/ in it
+#   sbatch jobs/train-gpu.sbatch --env PongNoFrameskip-v4     # from the folder that has jobs/ and logs/ in it
 #
 # The job starts MPS on each of its nodes, and ends it; that needs Slurm 22.05 or newer. Where MPS is unavailable it says so,
 # and ranks take turns on the GPU. All else is as in jobs/train.sbatch.

@@ -4,7 +4,7 @@
 #   mkdir -p logs                                      # once: Slurm makes no folder for its logs
 #   edit jobs/env.sh                                   # once: your modules and environment
 #   sbatch jobs/doctor.sbatch                          # once: check MPI, the nodes and the file system
-#   sbatch jobs/train.sbatch --env ALE/Breakout-v5     # from the folder that has jobs/ and logs/ in it
+#   sbatch jobs/train.sbatch --env BreakoutNoFrameskip-v4     # from the folder that has jobs/ and logs/ in it
 #
 # What follows the script's name goes to `gala-mpi train`. The run's folder is runs/<job name>-<job id>, or GALA_MPI_OUT.
 # Five minutes before its time limit the job is signalled. It checkpoints the run, goes into the queue again, and then goes on

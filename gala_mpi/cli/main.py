@@ -209,7 +209,7 @@ def print_once(text: str) -> int:
 COMMANDS = {
     "train": Command(
         summary="train a policy; the command may be left out",
-        example="mpirun -n 4 gala-mpi train --env ALE/Pong-v5 --out runs/pong",
+        example="mpirun -n 4 gala-mpi train --env PongNoFrameskip-v4 --out runs/pong",
         module="gala_mpi.cli.train",
         options="TrainOptions",
         start=_start_training,

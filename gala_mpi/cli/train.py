@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 HELP = """Train a policy, on one process or on all ranks of mpirun.
 
-  mpirun -n 32 gala-mpi train --env ALE/Breakout-v5 --out runs/breakout
+  mpirun -n 32 gala-mpi train --env BreakoutNoFrameskip-v4 --out runs/breakout
   mpirun -n 4 gala-mpi train --preset gala-atari --exchange allreduce
   mpirun -n 8 gala-mpi train --algorithm my_module:MyLoss --env CartPole-v1
   mpirun -n 8 gala-mpi train --resume runs/breakout --total-steps 20M
