@@ -147,9 +147,11 @@ def aggregates_table(groups: pd.DataFrame, runs: pd.DataFrame, unit: str, note: 
 
     rows = [[row["group"], *(cell(row, name) for name in shown)] for _, row in groups.iterrows()]
     tasks = runs.dropna(subset="score")["task"].nunique()
-    what = f"{SCALES[unit]}, on {format_count(tasks, 'game' if unit == HUMAN_NORMALISED else 'task')}"
+    noun = "game" if unit == HUMAN_NORMALISED else "task"
+    what = f"{SCALES[unit]}, on {format_count(tasks, noun)}"
     if groups["low"].notna().any():
         what += ", with 95 % stratified bootstrap intervals"
+    what += f". The median is that of the {noun}s' means, and the IQM is the mean of the middle half of all runs"
     if "atari_5" in shown:
         what += ". Atari-5 estimates the median of all 57 games"
     return PaperTable(_caption(what, runs, note), ["Method", *(AGGREGATES[name] for name in shown)], rows)
