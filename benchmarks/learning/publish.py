@@ -42,7 +42,7 @@ def headline() -> str:
     pong = "; ".join(spread([run], "steps_to_level") or "not reached" for run in published("pong-32"))
     rows = [
         *(
-            [f"[Return on {game} after 10 M steps](docs/atari.md#scores), on 8 ranks", *studies.default_race(game)]
+            [f"[Training return on {game}](docs/atari.md#scores), 10 M steps on 8 ranks", *studies.default_race(game)]
             for game in studies.default_returns()
         ),
         [
