@@ -34,6 +34,7 @@ class Actor:
     Attributes:
         state_size: The numbers that it remembers of an episode.
         noise_size: The numbers of noise that a sampled action takes.
+        runs_in_torch: Whether the network is too large or too unusual for NumPy.
     """
 
     def __init__(self, policy: Policy, choices: tuple[int, ...]) -> None:
@@ -43,6 +44,7 @@ class Actor:
         self._distribution = policy.distribution
         # The NumPy layers for each batch size, to which their constants are repeated.
         self._layers = {1: _as_numpy_layers(policy, 1)}
+        self.runs_in_torch = self._layers[1] is None
         ends = np.cumsum(choices).tolist()
         self._logits = [slice(end - options, end) for end, options in zip(ends, choices, strict=True)]
 

@@ -60,6 +60,8 @@ class NetworkController(BatchController):
         self._actions = actions
         self._block_rows = BLOCK_SIZE * agents
         self._greedy = greedy
+        # In NumPy, picking rows costs more than it saves. An absent agent may return, so its states must advance.
+        self._skips_rows = self._actor.runs_in_torch and not self._actor.state_size and agents == 1
         self.begin(0, range(agents))
 
     def begin(self, seed: int, rows: range) -> None:
@@ -68,18 +70,26 @@ class NetworkController(BatchController):
         self._generator = torch.Generator().manual_seed(seed)
         self._state = np.zeros((len(rows), self._actor.state_size), np.float32)
 
-    def choose(self, inputs: Array) -> Array:
-        """Return the network's rows (N, k) for its inputs (N, ...), before they are decoded."""
+    def choose(self, inputs: Array, where: Bools | None = None) -> Array:
+        """Return the network's rows (N, k) for its inputs (N, ...), before they are decoded.
+
+        Those that are False in `where` (N,) may be copies of another.
+        """
         noise = None
         if not self._greedy:
             # Rows beyond the block run no episode, so their noise does not matter.
             noise = self._actor.draw(self._block_rows, self._generator).take(self._rows, 0, mode="clip")
-        rows, self._state = self._actor.choose(inputs, self._state, noise)
+        if where is None or not self._skips_rows or not where.any():
+            rows, self._state = self._actor.choose(inputs, self._state, noise)
+            return rows
+        chosen, _ = self._actor.choose(inputs[where], self._state[where], None if noise is None else noise[where])
+        rows = chosen[:1].repeat(len(inputs), 0)
+        rows[where] = chosen
         return rows
 
     def act(self, observations: Array, where: Bools | None = None) -> Array:
         """Choose the decoded actions of all rows."""
-        return self._actions.decode(self.choose(observations))
+        return self._actions.decode(self.choose(observations, where))
 
     def forget(self, rows: Bools) -> None:
         """Clear the recurrent state of these rows (N,)."""

@@ -5,12 +5,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from gymnasium.spaces import Box, MultiDiscrete
+from gymnasium.spaces import Box, Discrete, MultiDiscrete
+from policies import atari
 
 from gala_control.learners.sac import make_sac_actor
 from gala_mpi.envs.spaces import Actions, Masked, Observations
 from gala_mpi.evaluation.actor import Actor
 from gala_mpi.evaluation.episodes import with_more_simulators
+from gala_mpi.evaluation.policy import NetworkController
 from gala_mpi.learning.policies.networks import make_policy
 from gala_mpi.learning.policies.normalisation import NormalisedInputs
 from gala_mpi.settings import EnvironmentConfig, PolicyConfig
@@ -45,6 +47,24 @@ def test_it_acts_as_torch_does_without_calling_it(make, activation, observed, ac
     np.testing.assert_allclose(chosen, expected, rtol=1e-4, atol=1e-6)
     np.testing.assert_array_equal(actor.choose(inputs[7:8], states[:1])[0], chosen[7:8])
     np.testing.assert_array_equal(actor.choose(inputs[:8], states[:8])[0], chosen[:8])
+
+
+@pytest.mark.parametrize("greedy", [True, False])
+def test_games_that_have_ended_cost_no_pass_and_change_no_other_action(greedy, monkeypatch):
+    policy = atari(6, torch.Generator().manual_seed(1))
+    frames = np.random.default_rng(1).integers(256, size=(8, 4, 84, 84), dtype=np.uint8)
+    passed = []
+    step = policy.step
+    monkeypatch.setattr(policy, "step", lambda inputs, states: passed.append(len(inputs)) or step(inputs, states))
+
+    def act(where):
+        controller = NetworkController(policy, Actions.of(Discrete(6)), greedy=greedy)
+        controller.begin(1, range(8))
+        return controller.act(frames, where)
+
+    running = np.arange(8) % 3 == 1
+    assert np.array_equal(act(running)[running], act(np.ones(8, bool))[running])
+    assert passed == [3, 8]
 
 
 def test_a_lone_rank_evaluates_with_the_simulators_that_training_dealt_out():
