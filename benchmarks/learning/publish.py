@@ -26,7 +26,6 @@ from suite.tables import budgets, games, guides, plants, processes, scores, spee
 from suite.tables.common import markdown, published, raw_file
 from suite.tables.curves import draw_sweep
 from suite.tables.scores import AUTO, CONTINUOUS, PEER_DROQ, PEER_PPO, PEER_SAC, Side
-from suite.tables.studies import seeds_of, study_results
 from suite.tables.summaries import spread
 
 DOCS = ROOT / "docs"
@@ -47,7 +46,7 @@ def headline() -> str:
         ),
         [
             "[Score on Pong after 5 M steps](docs/paper.md#results), with the paper's method on 4 ranks",
-            *(seeds_of("atari-paper", method, "PongNoFrameskip-v4") for method in ("ring", "synchronous")),
+            *(studies.seeds_of("atari-paper", method, "PongNoFrameskip-v4") for method in ("ring", "synchronous")),
         ],
         ["[Steps to a return of 15 on Pong](docs/atari.md#scores), with the default on 32 ranks", pong, ""],
         [
@@ -87,10 +86,10 @@ GENERATED: dict[str, Callable[[], str]] = {
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
     "Atari": games.atari_table,
-    "the default on Atari": lambda: study_results("atari-default").table,
+    "the default on Atari": lambda: studies.study_results("atari-default").table,
     "the default beside others": studies.default_table,
     "share of CleanRL's PPO": studies.mean_share_of_ppo,
-    "the paper's method on Atari": lambda: study_results("atari-paper").table,
+    "the paper's method on Atari": lambda: studies.study_results("atari-paper").table,
     "Pong": games.pong_table,
     "rates": games.rates_table,
     "rates of the paper's method": games.paper_rates_table,
@@ -117,7 +116,7 @@ def main() -> None:
     parser.parse_args()
     plants.draw_plants(raw_file("plants"), ROOT / "docs" / "figures" / "plants.svg")
     draw_sweep(raw_file("paper-rates"), ROOT / "docs" / "figures" / "rates.svg", "learning_rate")
-    (DOCS / "figures" / "atari-paper.svg").write_bytes(study_results("atari-paper").curves)
+    (DOCS / "figures" / "atari-paper.svg").write_bytes(studies.study_results("atari-paper").curves)
     for page in PAGES:
         before = page.read_text("utf-8")
         try:

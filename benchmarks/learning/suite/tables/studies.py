@@ -13,6 +13,7 @@ from statistics import geometric_mean, mean
 
 from harness.launch import ROOT
 
+from gala_analysis.learning_curves import curve
 from gala_analysis.runs import read_run
 from gala_mpi.runs.atari57 import references
 from gala_mpi.runs.results import SCORE_FILE, read_score
@@ -72,8 +73,7 @@ def seeds_of(name: str, method: str, game: str) -> str:
 
 
 def _last_training_return(run: Path) -> float:
-    episodes = read_run(run).table("episodes").sort_values(["segment", "time_s"])
-    return float(episodes["episode_return"].tail(LAST_GAMES).mean())
+    return float(curve(read_run(run), LAST_GAMES)["mean_return"].iloc[-1])
 
 
 @functools.cache
