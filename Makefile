@@ -1,4 +1,4 @@
-# make demo      learns to control a crane, solves CartPole on 4 ranks and writes its report, then trains Pong briefly
+# make demo      trains Pong briefly, solves CartPole on 4 ranks and writes its report, then learns to control a crane
 # make test      tests every subsystem, with real ranks on MPICH; needs no root and no system package
 # make test-rest the other tests: Open MPI, Slurm, virtual hosts, the browser, trackers, long ones (tests/support/tiers.py)
 # make test-all  both
@@ -50,14 +50,14 @@ SOURCES := pyproject.toml constraints.txt CMakeLists.txt $(wildcard src/* src/*/
 
 demo: $(VENV)/.demo
 	@run=runs/demo-$$(date +%Y%m%d-%H%M%S) && export PATH="$(CURDIR)/$(BIN):$$PATH" CUDA_VISIBLE_DEVICES= && \
-	echo "== Learning to control a crane from 1,000 steps, beside a tuned controller" && export PYTHONPATH="examples$${PYTHONPATH:+:$$PYTHONPATH}" && \
-	mpirun -n 2 gala-mpi train --env crane:Crane --algorithm model-based --total-steps 1000 --out $$run/crane && \
-	gala-mpi eval $$run/crane --env crane:Crane --baseline zero --baseline crane:anti_sway && \
+	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
+	mpirun -n $(RANKS) gala-mpi train --device cpu --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
 	echo "== Solving CartPole on $(RANKS) ranks" && \
 	mpirun -n $(RANKS) gala-mpi train --env CartPole-v1 --total-steps 200k --device cpu --out $$run/cartpole --progress-every-s 2 && \
 	gala-mpi report $$run/cartpole && \
-	echo "== Training Pong for $(DEMO_SECONDS) s with the default settings; learning it takes millions of steps" && \
-	mpirun -n $(RANKS) gala-mpi train --device cpu --out $$run/pong --time-limit-s $(DEMO_SECONDS) --progress-every-s 5 && \
+	echo "== Learning to control a crane from 1,000 steps, beside a tuned controller" && export PYTHONPATH="examples$${PYTHONPATH:+:$$PYTHONPATH}" && \
+	mpirun -n 2 gala-mpi train --env crane:Crane --algorithm model-based --total-steps 1000 --out $$run/crane && \
+	gala-mpi eval $$run/crane --env crane:Crane --baseline zero --baseline crane:anti_sway && \
 	echo "== Open $$run/cartpole/report.html in a browser"
 
 setup: $(VENV)/.dev $(SECOND)/.ready
