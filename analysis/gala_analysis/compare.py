@@ -24,8 +24,8 @@ compare-groups.csv    per group: group, runs, iqm (interquartile mean of the sco
                       the tasks' mean scores) and, given its five games, atari_5, each with its own _low and _high
 compare-profiles.csv  performance profiles: group, score, share (of the group's runs above that score), low, high
 compare-pairs.csv     per pair of groups: group, other, probability (of improvement over the other), low, high
-compare-costs.csv     means per group: group, frames, seconds, frames_per_s (their quotient), and where they were
-                      recorded utilisation (of the GPUs), power_w and energy_wh (of GPUs and CPUs)
+compare-costs.csv     means per group: group, ranks, frames, seconds, frames_per_s (their quotient), and where they were
+                      recorded cores, utilisation (of the GPUs), power_w and energy_wh (of GPUs and CPUs)
 
 low and high bound a 95 % confidence interval from a bootstrap stratified by environment. They are empty if a group has
 a single run on some environment. The metrics follow Agarwal et al., Deep Reinforcement Learning at the Edge of the
@@ -114,7 +114,7 @@ def mean_costs(table: pd.DataFrame, runs: Sequence[Given]) -> pd.DataFrame:
     costs = pd.DataFrame([cost(by_name[name]) for name in table["run"]])
     joules = costs["joules_per_million_frames"] * costs["frames"] / 1e6
     costs = costs.assign(group=table["group"], power_w=joules / costs["seconds"], energy_wh=joules / 3600)
-    columns = ["frames", "seconds", "frames_per_s", "utilisation", "power_w", "energy_wh"]
+    columns = ["ranks", "cores", "frames", "seconds", "frames_per_s", "utilisation", "power_w", "energy_wh"]
     means = costs.groupby("group", sort=False)[columns].mean().reset_index()
     # The mean of the runs' own rates would not agree with the mean frames and seconds beside it.
     return means.assign(frames_per_s=means["frames"] / means["seconds"].where(means["seconds"] > 0))
@@ -169,7 +169,7 @@ def draw(tables: Sequence[pd.DataFrame], by: str, unit: str, path: Path, note: s
             )
         profile.set_xlabel(unit)
         profile.set_ylabel("share of runs\nabove it")
-        profile.legend()
+        profile.legend(loc="lower left")
         draw_estimates(bottom, pairs["group"] + " beats " + pairs["other"], pairs, "probability", [GREY] * len(pairs))
         bottom.axvline(0.5, color="black", linewidth=0.8)
         bottom.set_xlim(0, 1)

@@ -4,10 +4,11 @@
     gala-mpi-analysis efficiency runs/* --by exchange --out scaling.pdf
 
 Writes a figure and efficiency.csv to --out (default: the first run's folder). The CSV has one row per run: run, group,
-ranks and nodes (since the last resume), seconds (training time of all segments whose files are present), frames (of all
-ranks in that time: --frame-skip per Atari step, otherwise one per step), frames_per_s, rank_hours (of training),
-node_hours (until the last rank's exit, so with the last evaluation), frames_per_node_hour, efficiency (frames per
-second per rank, relative to the mean of the group's smallest runs; empty for a run that is alone in its group).
+ranks, nodes and cores (that the ranks could use; all three since the last resume), seconds (training time of all
+segments whose files are present), frames (of all ranks in that time: --frame-skip per Atari step, otherwise one per
+step), frames_per_s, rank_hours (of training), node_hours (until the last rank's exit, so with the last evaluation),
+frames_per_node_hour, efficiency (frames per second per rank, relative to the mean of the group's smallest runs; empty
+for a run that is alone in its group).
 
 These columns are empty unless devices were monitored: devices (GPUs) and ranks_per_device (both since the last resume),
 frames_per_s_per_device, utilisation (mean fraction of time that a GPU was busy), joules_per_million_frames (GPUs and
@@ -67,6 +68,7 @@ def cost(run: Run) -> dict[str, float]:
     return {
         "ranks": run.size,
         "nodes": nodes[run.segments[-1].number],
+        "cores": run.segments[-1].core_count or np.nan,
         "seconds": seconds,
         "frames": frames,
         "frames_per_s": frames / seconds if seconds else np.nan,

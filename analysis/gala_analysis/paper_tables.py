@@ -166,6 +166,8 @@ def costs_table(costs: pd.DataFrame, runs: pd.DataFrame, note: str) -> PaperTabl
         note: The end of the caption.
     """
     formats: dict[str, tuple[str, Callable[[float], str]]] = {
+        "ranks": ("Ranks", "{:g}".format),
+        "cores": ("Cores", "{:g}".format),
         "frames": ("Frames", "{:,.0f}".format),
         "seconds": ("Time", _duration),
         "frames_per_s": ("Frames/s", legible),
@@ -179,6 +181,8 @@ def costs_table(costs: pd.DataFrame, runs: pd.DataFrame, note: str) -> PaperTabl
         for _, row in costs.iterrows()
     ]
     what = "Mean cost of training one run"
+    if (costs["ranks"] > costs["cores"]).any():
+        what += ". Ranks outnumbered cores, which favours methods in which no rank waits for another"
     if shown.keys() & {"utilisation", "energy_wh"}:
         what += ". GPU use and energy are those of whole devices, other jobs included, in the runs that recorded them"
     return PaperTable(_caption(what, runs, note), ["Method", *(title for title, _ in shown.values())], rows)

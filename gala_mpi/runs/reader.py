@@ -203,6 +203,7 @@ class Header:
     env_id: str
     size: int
     node: str
+    cores: tuple[int, ...]
     config: dict[str, Any]
     resumed: Begin | None
 
@@ -240,6 +241,7 @@ def read_header(path: Path, file: h5py.File) -> Header:
         env_id=str(attributes["env_id"]),
         size=size,
         node=str(attributes.get("node", "")),
+        cores=tuple(map(int, attributes.get("cores", ()))),
         config=convert(json.loads(attributes["config"]), dict[str, Any], "config"),
         resumed=convert(json.loads(attributes["resumed"]), Begin, "resumed") if "resumed" in attributes else None,
     )

@@ -63,6 +63,13 @@ class Segment(Header):
         return {rank: header.node for rank, header in self.headers.items()}
 
     @property
+    def core_count(self) -> int | None:
+        """The number of cores that its ranks could use, on all nodes. None unless each rank's file names its own."""
+        if len(self.headers) < self.size or not all(header.cores for header in self.headers.values()):
+            return None
+        return len({(header.node, core) for header in self.headers.values() for core in header.cores})
+
+    @property
     def begin_s(self) -> float:
         """The training time at which it began."""
         return self.begin.time_s

@@ -14,7 +14,8 @@ from made_runs import CONFIG, episode, row, write_rank
 from scipy import stats
 
 from gala_analysis import aggregates, compare, learning_curves
-from gala_analysis.paper_tables import PaperTable
+from gala_analysis.command_line import options, read_runs
+from gala_analysis.paper_tables import PaperTable, costs_table
 from gala_analysis.runs import RunError, read_run
 from gala_mpi.runs.atari57 import ATARI_5, game_of, references
 from gala_mpi.runs.results import MEMBERSHIP_FILE, SCORE_FILE, Membership, Score, read_score
@@ -104,6 +105,28 @@ def test_other_environments_get_their_returns_and_training_counts_until_all_are_
         assert cell in text and text.count(protocol) == 3 and "uman" not in text and "GPU" not in text
     with pytest.raises(RunError, match="has no evaluation"):
         compare.main([*runs, "--by", "method", "--score", "evaluation"])
+
+
+@pytest.mark.parametrize(
+    ("places", "cells", "is_crowded"),
+    [
+        ([("a", [0]), ("a", [0])], ["2", "1"], True),
+        ([("a", [0]), ("b", [0])], ["2", "2"], False),
+        ([("a", [0, 1]), ("a", [1, 2])], ["2", "3"], False),
+        ([("a", [0]), ("a", [])], ["2", "200"], False),
+    ],
+    ids=["one core", "two nodes", "overlapping", "not recorded"],
+)
+def test_the_costs_name_the_cores_and_say_if_ranks_outnumbered_them(places, cells, is_crowded, tmp_path):
+    for rank, (node, cores) in enumerate(places):
+        recorder = write_rank(tmp_path, rank, config=CONFIG, node=node, **({"cores": cores} if cores else {}))
+        row(recorder, "updates", time_s=1.0, update=1, agent_steps=100)
+        recorder.close()
+    (given,) = runs = read_runs(options("compare", "").parse_args([str(tmp_path)]))
+    table = pd.DataFrame([{"run": given.name, "group": "a", "protocol": PROTOCOL}])
+    printed = costs_table(compare.mean_costs(table, runs), table, "")
+    assert printed.rows[0][1:3] == cells
+    assert ("outnumbered" in printed.caption) == is_crowded
 
 
 def figure_text(path):
