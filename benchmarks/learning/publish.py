@@ -85,7 +85,6 @@ GENERATED: dict[str, Callable[[], str]] = {
     "history": guides.history_table,
     "disturbances": guides.disturbances_table,
     "topologies": guides.topologies_table,
-    "Atari": games.atari_table,
     "the default on Atari": lambda: studies.study_results("atari-default").table,
     "the default beside others": studies.default_table,
     "share of CleanRL's PPO": studies.mean_share_of_ppo,

@@ -12,18 +12,7 @@ from suite.results import Run
 from suite.tables.common import grouped, list_scores, markdown, matching, published, raw_file
 from suite.tables.summaries import spread
 
-# A2C and PPO after 600,000 steps: the mean of the last 100 episodes in the monitor files of DLR-RM/rl-trained-agents.
-PUBLISHED = {"Breakout": (2, 17), "Seaquest": (464, 740)}
 METHODS = {"gossip": "gossip", "allreduce": "synchronous"}
-
-
-def atari_table() -> str:
-    """Tabulate every seed's final return on Atari, beside the published ones."""
-    rows = []
-    for game, others in PUBLISHED.items():
-        seeds = atari_returns(*(run.mean_return for run in published("atari", task=f"ALE/{game}-v5")))
-        rows.append([game, seeds or "not run", *(f"{value:,}" for value in others)])
-    return markdown(["Game", "gala-mpi on 8 ranks", "Published A2C", "Published PPO"], rows)
 
 
 def atari_returns(*values: float | None) -> str:
