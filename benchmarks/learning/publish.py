@@ -44,10 +44,13 @@ def headline() -> str:
             [f"[Training return on {game}](docs/atari.md#scores), 10 M steps on 8 ranks", *studies.default_race(game)]
             for game in studies.default_returns()
         ),
-        [
-            "[Score on Pong after 5 M steps](docs/paper.md#results), with the paper's method on 4 ranks",
-            *(studies.seeds_of("atari-paper", method, "PongNoFrameskip-v4") for method in ("ring", "synchronous")),
-        ],
+        *(
+            [
+                f"[Score on {game} after 5 M steps](docs/paper.md#results), with the paper's method on 4 ranks",
+                *studies.paper_race(game),
+            ]
+            for game in ("Pong", "Breakout")
+        ),
         ["[Steps to a return of 15 on Pong](docs/atari.md#scores), with the default on 32 ranks", pong, ""],
         [
             "[Seconds to a return of 4.5 on MinAtar Breakout](docs/results/gossip.md#throughput) with 16 ranks, "

@@ -66,10 +66,13 @@ def _kept_runs(name: str, method: str, env: str) -> list[Path]:
     return sorted(file.parent for file in (RESULTS / name / method / env.lower()).glob(f"*/{SCORE_FILE.name}"))
 
 
-def seeds_of(name: str, method: str, game: str) -> str:
-    """Return a cell with the score of each kept seed of a method on a game."""
-    scores = filter(None, map(read_score, _kept_runs(name, method, game)))
-    return f"{method}: " + "; ".join(f"{score.mean_return:.1f}" for score in scores)
+def paper_race(game: str) -> list[str]:
+    """Return the cells with each kept seed's score on a game, for the ring and for synchronous A2C."""
+    cells = []
+    for method in ("ring", "synchronous"):
+        scores = filter(None, map(read_score, _kept_runs("atari-paper", method, f"{game}NoFrameskip-v4")))
+        cells.append(f"{method}: {atari_returns(*(score.mean_return for score in scores))}")
+    return cells
 
 
 def _last_training_return(run: Path) -> float:
