@@ -22,7 +22,13 @@ from gala_mpi.runs.run_folder import create_run, rank_file, reopen_run
 from gala_mpi.runs.schema import TABLES
 from gala_mpi.settings import EnvironmentConfig, RecordConfig, RunConfig, TrainConfig
 
-ALONE: Any = SimpleNamespace(rank=0, size=1, allgather=lambda value: [value], bcast=lambda value: value)
+ALONE: Any = SimpleNamespace(
+    rank=0,
+    size=1,
+    allgather=lambda value: [value],
+    bcast=lambda value: value,
+    Ibarrier=lambda: SimpleNamespace(Test=lambda: True),
+)
 COLUMNS = {table.name: [column.name for column in table.columns] for table in TABLES}
 UPDATES_PER_S, STEPS_OF_AN_UPDATE = 10, 80
 

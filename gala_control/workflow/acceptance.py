@@ -35,7 +35,8 @@ from gala_mpi.evaluation.job import Job, ProtocolOptions, prepare
 from gala_mpi.evaluation.parameters import AUTO
 from gala_mpi.evaluation.results import Evaluation, conclude, store_returns, summarise
 from gala_mpi.evaluation.runner import JobRunner
-from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog, wait_until
+from gala_mpi.mpi.collective import sleeping_barrier
+from gala_mpi.mpi.waiting import IMPORTS_WITHIN_S, Watchdog
 from gala_mpi.runs.run_folder import read_run_id
 from gala_mpi.runs.verdicts import VERDICT_FILE, Acceptance, add_verdicts
 from gala_mpi.settings.env_kwargs import Condition
@@ -164,8 +165,7 @@ class AcceptanceTest:
         step_s = self.plant.seconds * comm.size * self.plant.agents / self.result.total_steps
         limit_s = len(jobs) * self._timeout_s + PATIENCE * step_s * self._steps / min(sizes)
         with self.watchdog.limit(limit_s, "a rank's acceptance test hangs"):
-            # A blocking call would spin, and slow the simulators of the others.
-            wait_until(comm.Ibarrier().Test, math.inf)
+            sleeping_barrier(comm)
             by_rank = comm.gather(own) or []
         by_job = [[parts[number] for parts in by_rank] for number in range(len(jobs))]
         problems = [part for parts in by_job for part in parts if isinstance(part, str)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import sys
 import threading
 import time
@@ -14,6 +15,7 @@ from gala_mpi import _native
 from gala_mpi.base.errors import ConfigError, UsageError
 from gala_mpi.base.units import spans
 from gala_mpi.base.user_code import kind_and_text, summary
+from gala_mpi.mpi.waiting import wait_until
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -69,6 +71,14 @@ class RankFailureError(Exception):
         super().__init__(f"failed: {spans(ranks)}")
 
 
+def sleeping_barrier(comm: Intracomm) -> None:
+    """Sleep until all ranks have come. Collective. Only a watchdog limits the wait, as with a blocking call.
+
+    MPI's blocking calls spin, and so take the cores from the ranks and simulators that still work.
+    """
+    wait_until(comm.Ibarrier().Test, math.inf)
+
+
 def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
     """Call `make` on every rank, and return this rank's result if it succeeds on all. Collective.
 
@@ -87,6 +97,7 @@ def on_all_ranks(comm: Intracomm, make: Callable[[], T]) -> T:
         if hasattr(error, "Get_error_class"):
             raise
         failure = error
+    sleeping_barrier(comm)
     outcomes = comm.allgather((refusal, None if failure is None else summary(failure)))
     failures = [text for _, text in outcomes]
     if failed := [rank for rank, text in enumerate(failures) if text is not None]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 from gala_mpi.base.errors import UsageError
+from gala_mpi.mpi import waiting
 from gala_mpi.mpi.collective import RankFailureError, on_all_ranks
 
 
@@ -16,6 +19,10 @@ class Comm:
 
     def __init__(self, rank: int, barrier: threading.Barrier, board: dict[int, Any]) -> None:
         self.rank, self._barrier, self._board = rank, barrier, board
+
+    def Ibarrier(self):
+        self._board[self.rank] = None
+        return SimpleNamespace(Test=lambda: len(self._board) == self._barrier.parties)
 
     def allgather(self, value: Any) -> list[Any]:
         self._board[self.rank] = value
@@ -58,3 +65,10 @@ def test_of_ranks_that_fail_alike_the_first_alone_has_something_to_tell() -> Non
     found = errors(4, lambda rank: fail("empty" if rank != 2 else "full"))
     assert [str(error) for error in found] == ["failed: ranks 0-3"] * 4
     assert [str(error.__cause__) for error in found] == ["empty", "None", "full", "None"]
+
+
+def test_a_rank_that_is_done_sleeps_while_another_works(monkeypatch):
+    slept = threading.Event()
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: slept.set()))
+    found = errors(2, lambda rank: rank or refuse("the other slept" if slept.wait(60) else "the other spun"))
+    assert {str(error) for error in found} == {"the other slept"}

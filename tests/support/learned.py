@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from conftest import Once, either
@@ -23,6 +24,9 @@ class Alone:
         return [value]
 
     gather = allgather
+
+    def Ibarrier(self):
+        return SimpleNamespace(Test=lambda: True)
 
 
 class Patient:
