@@ -23,10 +23,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.launch import ROOT
 from suite.tables import budgets, games, guides, plants, processes, scores, speed, studies, times
-from suite.tables.common import markdown, published, raw_file
+from suite.tables.common import markdown, raw_file
 from suite.tables.curves import draw_sweep
 from suite.tables.scores import AUTO, CONTINUOUS, PEER_DROQ, PEER_PPO, PEER_SAC, Side
-from suite.tables.summaries import spread
 
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted((ROOT / "benchmarks").rglob("*.md"))]
@@ -38,7 +37,7 @@ MARKED = re.compile(
 
 def headline() -> str:
     """Return the README's table."""
-    pong = "; ".join(spread([run], "steps_to_level") or "not reached" for run in published("pong-32"))
+    pong = "; ".join(steps for _, steps, _ in studies.pong_rows())
     rows = [
         *(
             [f"[Training return on {game}](docs/atari.md#scores), 10 M steps on 8 ranks", *studies.default_race(game)]
@@ -92,7 +91,7 @@ GENERATED: dict[str, Callable[[], str]] = {
     "the default beside others": studies.default_table,
     "share of CleanRL's PPO": studies.mean_share_of_ppo,
     "the paper's method on Atari": lambda: studies.study_results("atari-paper").table,
-    "Pong": games.pong_table,
+    "Pong": studies.pong_table,
     "rates": games.rates_table,
     "rates of the paper's method": games.paper_rates_table,
     "uneven steps": games.uneven_steps_table,

@@ -35,15 +35,6 @@ def time_to_level_table() -> str:
     return _spreads_table(raw_file("time-to-level"), {"method": "exchange"}, numbers)
 
 
-def pong_table() -> str:
-    """Tabulate the steps in which each seed of the default job has reached its level on Pong, and how it ended."""
-    rows = []
-    for run in published("pong-32"):
-        ending = f"{atari_returns(run.mean_return)} after {run.steps:,} steps"
-        rows.append([str(run.seed), spread([run], "steps_to_level") or "not reached", ending])
-    return markdown(["Seed", "Steps to a return of 15", "Last return"], rows)
-
-
 def uneven_steps_table() -> str:
     """Tabulate each seed's seconds and steps to the level and to the run's stop, if steps take uneven times."""
     rows = []

@@ -35,6 +35,7 @@ CLEANRL_PPO = {
 }
 ZOO_A2C = {"BeamRider": 2890, "Breakout": 280, "Pong": 17.3, "Qbert": 3882, "Seaquest": 1721, "SpaceInvaders": 627}
 LAST_GAMES = 100
+PONG_LEVEL = 15
 
 
 @dataclass(frozen=True)
@@ -62,15 +63,16 @@ def study_results(name: str) -> StudyResults:
         return StudyResults(tables.partition("\n\n")[0], curves.read_bytes())
 
 
-def _kept_runs(name: str, method: str, env: str) -> list[Path]:
-    return sorted(file.parent for file in (RESULTS / name / method / env.lower()).glob(f"*/{SCORE_FILE.name}"))
+def _kept_runs(name: str, method: str, game: str) -> list[Path]:
+    seeds = RESULTS / name / method / f"{game}NoFrameskip-v4".lower()
+    return sorted(file.parent for file in seeds.glob(f"*/{SCORE_FILE.name}"))
 
 
 def paper_race(game: str) -> list[str]:
     """Return the cells with each kept seed's score on a game, for the ring and for synchronous A2C."""
     cells = []
     for method in ("ring", "synchronous"):
-        scores = filter(None, map(read_score, _kept_runs("atari-paper", method, f"{game}NoFrameskip-v4")))
+        scores = filter(None, map(read_score, _kept_runs("atari-paper", method, game)))
         cells.append(f"{method}: {atari_returns(*(score.mean_return for score in scores))}")
     return cells
 
@@ -82,7 +84,7 @@ def _last_training_return(run: Path) -> float:
 @functools.cache
 def default_returns() -> dict[str, list[float]]:
     """Return each seed's mean over its last games of training, for the games on which the default has run."""
-    runs = {game: _kept_runs("atari-default", "default", f"{game}NoFrameskip-v4") for game in CLEANRL_PPO}
+    runs = {game: _kept_runs("atari-default", "default", game) for game in CLEANRL_PPO}
     return {game: [_last_training_return(run) for run in seeds] for game, seeds in runs.items() if seeds}
 
 
@@ -116,3 +118,21 @@ def default_table() -> str:
         for game, seeds in default_returns().items()
     ]
     return markdown(["Game", "Training", "Zoo's A2C", "CleanRL's PPO", "Share"], rows)
+
+
+@functools.cache
+def pong_rows() -> list[list[str]]:
+    """Return each seed of the default on 32 ranks, the steps until its training return reached 15, and its score."""
+    rows = []
+    for run in _kept_runs("atari-32-ranks", "default", "Pong"):
+        returns = curve(read_run(run), LAST_GAMES)
+        above = returns["agent_steps"][returns["decisive"] & (returns["mean_return"] >= PONG_LEVEL)]
+        steps = f"{above.min():,}" if len(above) else "not reached"
+        score = read_score(run)
+        rows.append([run.name.removeprefix("seed-"), steps, atari_returns(score.mean_return if score else None)])
+    return rows
+
+
+def pong_table() -> str:
+    """Tabulate `pong_rows`."""
+    return markdown(["Seed", f"Steps to a return of {PONG_LEVEL}", "Score"], pong_rows())
